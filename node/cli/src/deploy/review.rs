@@ -1,6 +1,7 @@
 //! Shows a plan, and finds the obstacles to it: a deploy is refused for them, and `shoal diff` warns of them.
 
 use serde_json::json;
+use shoal_model::spec::schema::SubmittedSpec;
 
 use super::directories::{Directories, DirectoryFlags};
 use super::old_project::OldProject;
@@ -14,6 +15,7 @@ use super::{
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, note};
+use crate::project_ports;
 
 pub(super) async fn show_difference(
     target: &Target,
@@ -76,6 +78,16 @@ pub(super) async fn show_difference(
     }
 }
 
+/// Nobody reads the plan of a scheduled deploy, so it opens only the ports that its commit adds.
+fn keep_only_new_ports(plan: &mut Plan) {
+    let stored = plan.cluster.services.values().map(|service| SubmittedSpec::of(&service.spec));
+    let published = Vec::from_iter(stored.flat_map(|spec| spec.public_ports()));
+    for closed in &mut plan.changes.ports {
+        closed.ports.retain(|port| !published.contains(port));
+    }
+    plan.changes.ports.retain(|closed| !closed.ports.is_empty());
+}
+
 /// Prints the plan, and refuses it with all its obstacles.
 pub(super) async fn review(
     client: &Client,
@@ -83,7 +95,11 @@ pub(super) async fn review(
     old: Option<&OldProject>,
     flags: &DeployFlags,
 ) -> Result<(Plan, Directories), Failure> {
-    let plan = project.plan(client, flags.project.prune).await?;
+    let mut plan = project.plan(client, flags.project.prune).await?;
+    if flags.if_new {
+        keep_only_new_ports(&mut plan);
+        project_ports::warn_of_closed(client, Some(&plan.stack.name)).await;
+    }
     let volumes = Survey::take(client, &plan.stack).await?;
     report::print(&plan, &volumes)?;
     if let Some(old) = old {
