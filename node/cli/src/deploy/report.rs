@@ -138,7 +138,7 @@ fn print_service(service: &Service, change: &ServiceChange) -> Outcome {
     let fields = fields.filter(|field| {
         !field.path.contains("].File.") || field.old.is_some() && field.new.is_some()
     });
-    let mut lines = Vec::from_iter(fields.map(describe_field));
+    let mut lines = describe_fields(&service.name, fields.collect());
     for (verb, replicas) in [
         ("starts", &change.starts),
         ("restarts", &change.restarts),
@@ -172,6 +172,26 @@ fn is_routine(FieldChange { path, old, new }: &FieldChange) -> bool {
                 .any(|end| path.ends_with(end))
 }
 
+/// The labels that `x-shoal.domain` expands to get one line, because their values are hidden, and the service's notes name the domains.
+fn describe_fields(service: &str, mut fields: Vec<&FieldChange>) -> Vec<String> {
+    let is_generated = |field: &FieldChange| {
+        let route = field.path.strip_prefix("Labels.traefik.http.");
+        let name = route.and_then(|route| route.split('.').nth(1)?.strip_prefix(service));
+        name.is_some_and(|suffix| suffix.starts_with('-'))
+    };
+    let mut summary = None;
+    if fields.iter().any(|field| is_generated(field)) {
+        let is_switch = |field: &FieldChange| field.path == "Labels.traefik.enable";
+        summary = Some(match fields.iter().find(|field| is_switch(field)) {
+            Some(FieldChange { old: None, .. }) => "gets routes",
+            Some(FieldChange { new: None, .. }) => "loses its routes",
+            _ => "changes its routes",
+        });
+        fields.retain(|field| !is_generated(field) && !is_switch(field));
+    }
+    fields.into_iter().map(describe_field).chain(summary.map(str::to_owned)).collect()
+}
+
 fn describe_field(FieldChange { path, old, new }: &FieldChange) -> String {
     let path =
         path.trim_start_matches("TaskTemplate.").replace("ContainerSpec.Labels", "ContainerLabels");
@@ -194,5 +214,28 @@ fn list(replicas: &[String]) -> String {
     match replicas.split_at(replicas.len().min(MAX_LISTED_REPLICAS)) {
         (all, []) => all.join(", "),
         (first, others) => format!("{} and {} more", first.join(", "), others.len()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_labels_of_a_domain_take_one_line() {
+        let fields = [
+            "Labels.team",
+            "Labels.traefik.enable",
+            "Labels.traefik.http.routers.shop_web-1.rule",
+            "Labels.traefik.http.middlewares.shop_web-https.redirectscheme.scheme",
+        ]
+        .map(|path| FieldChange {
+            path: path.into(),
+            old: None,
+            new: Some("(hidden)".into()),
+        });
+        let describe = |service| describe_fields(service, fields.iter().collect());
+        assert_eq!(describe("shop_web"), ["Labels.team: (none) -> (hidden)", "gets routes"]);
+        assert_eq!(describe("shop_api").len(), fields.len());
     }
 }
