@@ -49,7 +49,7 @@ pub(crate) fn run_in_project(
 fn kill_adoption_at(host: &Host, text: &str) -> Result<String> {
     let binary = &host.shoal_up_argv()?[0];
     Ok(format!(
-        "{{ '{binary}' deploy -y --adopt 2>&1 & echo $! >../pid; }} | {{ grep -m1 '{text}' && kill -9 $(cat ../pid); }}"
+        "{{ '{binary}' deploy -y --adopt --accept-changes 2>&1 & echo $! >../pid; }} | {{ grep -m1 '{text}' && kill -9 $(cat ../pid); }}"
     ))
 }
 
@@ -86,7 +86,7 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
         0,
         "shop_check",
     )?;
-    expect("export CODE=7; shoal deploy -y --adopt", 1, "checked with 7")?;
+    expect("export CODE=7; shoal deploy -y --adopt --accept-changes", 1, "checked with 7")?;
     expect(
         "docker inspect -f {{.State.Status}},{{.HostConfig.RestartPolicy.Name}} shop-web-1",
         0,

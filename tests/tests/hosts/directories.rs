@@ -17,7 +17,7 @@ services:
     restart: always
     user: "1000"
     volumes: ["./data:/data", "./data/rows:/rows:ro", "./logs:/logs"]
-    healthcheck: { test: "echo started >>/data/starts; test ! -e /data/broken", interval: 1s, retries: 1 }
+    healthcheck: { test: "echo started >>/data/starts; test ! -e /data/broken -o -e /tmp/old", interval: 1s, retries: 1 }
     deploy: { update_config: { monitor: 1s } }
 "#;
 const CREATE_DATA: &str = "mkdir -m 700 data && echo first >data/rows && chown -R 1000 data";
@@ -66,14 +66,19 @@ fn an_adoption_moves_a_directory_and_a_failed_one_moves_it_back() -> Result<()> 
     let run = |script: &str, code, text| run_in_project(&bed, bed.host(0), script, code, text);
     let engine = bed.host(0).engine().url();
     let compose = |arguments: &str| format!("export DOCKER_HOST={engine}; compose {arguments}");
-    run(&compose("up -d --wait"), 0, "")?;
+    // Only the task fails its check.
+    run(&compose("up -d --wait && compose exec -T -u 0 web touch /tmp/old"), 0, "")?;
 
     let other = "run -d --name other -v $PWD/data:/data shoal/busybox:1 sleep 1d";
     run(&format!("docker -H {engine} {other}; shoal deploy -y --adopt"), 1, "other writes ./data")?;
     run(&format!("docker -H {engine} rm -f other"), 0, "")?;
 
     run("touch data/broken; shoal deploy -y --adopt --timeout 10s", 1, "adoption was undone")?;
-    run(&compose("exec -T web cat /data/rows && rm data/broken"), 0, "first")?;
+    run(
+        &compose("exec -T -u 0 web sh -c 'cat /data/rows && rm /data/broken /tmp/old'"),
+        0,
+        "first",
+    )?;
 
     run("shoal deploy -y --adopt --timeout 60s", 0, "./data is moved into volume")?;
     run(HAS_DATA, 0, "first 1000:700")?;

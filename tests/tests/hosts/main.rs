@@ -5,6 +5,7 @@
 //! `heal::lost_host`.
 
 mod added;
+mod adopted_settings;
 mod ansible;
 mod applications;
 mod backup;

@@ -10,7 +10,7 @@ use crate::command_line::Cli;
 /// The visible commands that can be run. One that only has subcommands does not count.
 const COMMANDS: usize = 133;
 /// The visible options of all commands, without positional arguments. A global option counts once.
-const OPTIONS: usize = 540;
+const OPTIONS: usize = 541;
 const SETTINGS: usize = 53;
 /// The labels that users may set.
 const LABELS: usize = 81;

@@ -20,13 +20,25 @@ use crate::output::note;
 
 const PROGRAMS: [&[&str]; 2] = [&["docker", "compose"], &["docker-compose"]];
 const UNSET_WARNING: &str = " variable is not set";
+/// The variables that stand for `--file` and `--env-file`, and the separators of their lists.
+const FILE_VARIABLES: [(&str, char); 2] = [("COMPOSE_FILE", ':'), ("COMPOSE_ENV_FILES", ',')];
 const DEFAULT_FILES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+
+/// The files and profiles that a project is read from. An empty list leaves the choice to Compose.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Selection {
+    pub(super) files: Vec<PathBuf>,
+    pub(super) env_files: Vec<PathBuf>,
+    pub(super) profiles: Vec<String>,
+}
 
 pub(super) struct Compose<'a> {
     program: &'static [&'static str],
     target: &'a Target,
     flags: &'a ProjectFlags,
+    /// At first, that of the flags.
+    pub(super) selection: Selection,
     working_directory: PathBuf,
     /// The directory of the first Compose file, to which relative paths refer.
     pub(super) directory: PathBuf,
@@ -41,7 +53,12 @@ impl<'a> Compose<'a> {
     ) -> Result<Self, Failure> {
         let start = checkout.map_or(Path::new("."), |checkout| &checkout.directory);
         let working_directory = resolve(start)?;
-        let directory = find_project_directory(&working_directory, flags)?;
+        let selection = Selection {
+            files: flags.file.clone(),
+            env_files: flags.env_file.clone(),
+            profiles: flags.profile.clone(),
+        };
+        let directory = find_project_directory(&working_directory, &selection)?;
         // Compose would search the parents of a checkout.
         if checkout.is_some() && !directory.starts_with(&working_directory) {
             return Err(Failure::failed(
@@ -52,6 +69,7 @@ impl<'a> Compose<'a> {
             program: find_program()?,
             target,
             flags,
+            selection,
             working_directory,
             directory,
             unset_variables: OnceLock::new(),
@@ -62,7 +80,72 @@ impl<'a> Compose<'a> {
         if self.flags.git.is_some() { Some(&self.working_directory) } else { None }
     }
 
-    fn base_command(&self) -> Command {
+    pub(super) fn given_name(&self) -> Option<&str> {
+        self.flags.project_name.as_deref()
+    }
+
+    pub(super) fn select(&mut self, selection: Selection) -> Outcome {
+        self.directory = find_project_directory(&self.working_directory, &selection)?;
+        (self.selection, self.unset_variables) = (selection, OnceLock::new());
+        Ok(())
+    }
+
+    /// The selection with absolute paths, and with the files that the shell's variables name.
+    pub(super) fn named_files(&self) -> Selection {
+        let mut named = self.selection.clone();
+        for (paths, (variable, separator)) in
+            [&mut named.files, &mut named.env_files].into_iter().zip(FILE_VARIABLES)
+        {
+            if paths.is_empty() {
+                let list = std::env::var(variable).unwrap_or_default();
+                paths.extend(list.split_terminator(separator).map(PathBuf::from));
+            }
+            *paths = paths.iter().map(|path| self.working_directory.join(path)).collect();
+        }
+        named
+    }
+
+    /// The directory in which Compose finds its default files.
+    pub(super) fn default_directory(&self) -> PathBuf {
+        self.checkout_root().unwrap_or_else(|| find_default_files(&self.working_directory)).into()
+    }
+
+    /// Whether the project is the same if no files are named.
+    pub(super) fn matches_default_files(&self) -> bool {
+        let profiles = self.selection.profiles.clone();
+        let mut plain = self.command_with(&Selection { profiles, ..Selection::default() });
+        for (variable, _) in FILE_VARIABLES {
+            plain.env_remove(variable);
+        }
+        render(&mut plain) == render(&mut self.command())
+    }
+
+    /// Keeps the names of the variables that the Compose files refer to.
+    pub(super) fn keep_mentioned(&self, mut names: Vec<String>) -> Vec<String> {
+        if !names.is_empty() {
+            let output = run(self.command().args(["config", "--no-interpolate"]));
+            let text = output.unwrap_or_default().0.replace("${", "$");
+            let is_in_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+            let used = text.split('$').filter_map(|rest| rest.split(|c| !is_in_name(c)).next());
+            let used = BTreeSet::from_iter(used.skip(1));
+            names.retain(|name| used.contains(name.as_str()));
+        }
+        names
+    }
+
+    /// The names of the shell's variables without which the project would be different.
+    pub(super) fn list_shell_variables(&self) -> Vec<String> {
+        let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+        let (mut names, project) = (self.keep_mentioned(names.collect()), OnceLock::new());
+        names.retain(|name| {
+            render(self.command().env_remove(name))
+                != *project.get_or_init(|| render(&mut self.command()))
+        });
+        names.sort();
+        names
+    }
+
+    fn base_command(&self, selection: &Selection) -> Command {
         let mut command = Command::new(self.program[0]);
         // With PWD, Compose would keep the symbolic links in paths.
         command
@@ -72,19 +155,23 @@ impl<'a> Compose<'a> {
             .stdin(Stdio::null());
         // Otherwise a built image would be named PROJECT_SERVICE instead of PROJECT-SERVICE.
         command.env("COMPOSE_COMPATIBILITY", "false");
-        for file in &self.flags.env_file {
+        for file in &selection.env_files {
             command.arg("--env-file").arg(file);
         }
         command
     }
 
     fn command(&self) -> Command {
-        let mut command = self.base_command();
-        for file in &self.flags.file {
+        self.command_with(&self.selection)
+    }
+
+    fn command_with(&self, selection: &Selection) -> Command {
+        let mut command = self.base_command(selection);
+        for file in &selection.files {
             command.arg("--file").arg(file);
         }
         command.args(self.flags.project_name.iter().map(|name| format!("--project-name={name}")));
-        command.args(self.flags.profile.iter().map(|name| format!("--profile={name}")));
+        command.args(selection.profiles.iter().map(|name| format!("--profile={name}")));
         command
     }
 
@@ -97,7 +184,7 @@ impl<'a> Compose<'a> {
     }
 
     fn command_at(&self, file: &Path) -> Command {
-        let mut command = self.base_command();
+        let mut command = self.base_command(&self.selection);
         command.arg("--project-directory").arg(&self.directory).arg("--file").arg(file);
         command
     }
@@ -123,7 +210,7 @@ impl<'a> Compose<'a> {
 
     fn check_size(&self) -> Result<(), String> {
         let resolve = |file: &PathBuf| self.working_directory.join(file);
-        let mut env_files = Vec::from_iter(self.flags.env_file.iter().map(resolve));
+        let mut env_files = Vec::from_iter(self.selection.env_files.iter().map(resolve));
         if env_files.is_empty() {
             env_files.push(self.directory.join(".env"));
         }
@@ -133,7 +220,7 @@ impl<'a> Compose<'a> {
 
     /// The project's own Compose files, as far as they are known without Compose. Some of them may not exist.
     pub(super) fn list_files(&self) -> Vec<PathBuf> {
-        let named = self.flags.file.iter();
+        let named = self.selection.files.iter();
         let mut files = Vec::from_iter(named.map(|file| self.working_directory.join(file)));
         if files.is_empty() && std::env::var_os("COMPOSE_FILE").is_none() {
             let mut candidates = DEFAULT_FILES.iter().map(|name| self.directory.join(name));
@@ -192,8 +279,9 @@ impl<'a> Compose<'a> {
             self.directory.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         let directory =
             directory.replace(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c), "");
-        let mut files =
-            Vec::from_iter(self.flags.file.iter().map(|file| self.working_directory.join(file)));
+        let mut files = Vec::from_iter(
+            self.selection.files.iter().map(|file| self.working_directory.join(file)),
+        );
         if files.is_empty() {
             files.extend(DEFAULT_FILES.map(|file| self.directory.join(file)));
         }
@@ -325,7 +413,7 @@ pub(super) fn is_in_project() -> bool {
 /// Whether a YAML file in the directory of the project contains all these words.
 pub(super) fn has_file_with(words: &[&str]) -> bool {
     let start = std::env::current_dir().unwrap_or_default();
-    let directory = find_project_directory(&start, &ProjectFlags::default()).unwrap_or(start);
+    let directory = find_project_directory(&start, &Selection::default()).unwrap_or(start);
     std::fs::read_dir(directory).into_iter().flatten().flatten().any(|entry| {
         let path = entry.path();
         path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
@@ -334,18 +422,18 @@ pub(super) fn has_file_with(words: &[&str]) -> bool {
     })
 }
 
-fn find_project_directory(start: &Path, flags: &ProjectFlags) -> Result<PathBuf, Failure> {
+fn find_project_directory(start: &Path, selection: &Selection) -> Result<PathBuf, Failure> {
     let is_pipe = |file: &PathBuf| {
         file == Path::new("-") || file.metadata().is_ok_and(|found| found.file_type().is_fifo())
     };
-    if flags.file.iter().chain(&flags.env_file).any(is_pipe) {
+    if selection.files.iter().chain(&selection.env_files).any(is_pipe) {
         return Err(Failure::usage(
             "the project's files are read several times, so they cannot be pipes: use regular files",
         ));
     }
     let from_variable =
         std::env::var_os("COMPOSE_FILE").and_then(|files| std::env::split_paths(&files).next());
-    if let Some(file) = flags.file.first().or(from_variable.as_ref()) {
+    if let Some(file) = selection.files.first().or(from_variable.as_ref()) {
         // Like Compose, this removes `..` without following links.
         let mut path = PathBuf::new();
         for component in start.join(file).components() {
@@ -357,9 +445,13 @@ fn find_project_directory(start: &Path, flags: &ProjectFlags) -> Result<PathBuf,
         path.pop();
         return Ok(path);
     }
+    Ok(find_default_files(start).to_owned())
+}
+
+fn find_default_files(start: &Path) -> &Path {
     let has_file =
         |directory: &&Path| DEFAULT_FILES.iter().any(|name| directory.join(name).exists());
-    Ok(start.ancestors().find(has_file).unwrap_or(start).to_owned())
+    start.ancestors().find(has_file).unwrap_or(start)
 }
 
 fn find_program() -> Result<&'static [&'static str], Failure> {
@@ -407,6 +499,11 @@ fn run(command: &mut Command) -> Result<(String, String), Failure> {
         return Err(Failure::failed(format!("Compose cannot load the project: {}", reason.trim())));
     }
     Ok((out, errors))
+}
+
+/// The resolved project as text, unless Compose cannot load it.
+fn render(command: &mut Command) -> Option<String> {
+    run(command.arg("config")).ok().map(|(yaml, _)| yaml)
 }
 
 fn parse(output: &str) -> Result<Value, Failure> {

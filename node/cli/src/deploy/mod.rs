@@ -16,6 +16,7 @@ mod builder;
 mod builds;
 mod buildx;
 mod bundles;
+mod comparison;
 mod compose;
 mod compose_limits;
 mod directories;
@@ -52,6 +53,7 @@ pub(crate) mod restart;
 mod review;
 pub(crate) mod rollback;
 mod routes;
+mod sources;
 mod stack_flag;
 mod steps;
 mod successors;
@@ -84,6 +86,7 @@ use self::origin::Origins;
 use self::plan::{Cluster, Plan, Purpose};
 use self::release::Release;
 use self::review::{review, show_difference};
+use self::sources::Sources;
 pub(crate) use self::stack_flag::StackFlag;
 pub(crate) use self::target::Target;
 use self::volumes::Survey;
@@ -158,6 +161,9 @@ pub(crate) struct DeployFlags {
     /// Take over the project that `docker compose` runs on the node's host, with its volumes
     #[arg(long, conflicts_with_all = ["detach", "git", "prune", "services"])]
     adopt: bool,
+    /// Adopt the project although its files or settings differ from those of the containers
+    #[arg(long, requires = "adopt")]
+    accept_changes: bool,
     /// Proceed although a service would lose access to a volume or directory; only anonymous volumes are deleted
     #[arg(long)]
     leave_data: bool,
@@ -187,6 +193,7 @@ impl DeployFlags {
 /// A translated project, and the state of the cluster that it is compared with.
 struct Project<'a> {
     compose: Compose<'a>,
+    sources: Sources,
     checkout: Option<Checkout>,
     /// Compose's description of the project.
     loaded: Value,
@@ -201,13 +208,18 @@ struct Project<'a> {
 }
 
 impl<'a> Project<'a> {
-    async fn load(target: &'a Target, flags: &'a ProjectFlags) -> Result<Self, Failure> {
+    async fn load(
+        target: &'a Target,
+        flags: &'a ProjectFlags,
+        adopts: bool,
+    ) -> Result<Self, Failure> {
         let checkout = match &flags.git {
             Some(source) => Some(Checkout::fetch(source).await?),
             None => None,
         };
-        let compose = Compose::find(target, flags, checkout.as_ref())?;
-        let model = compose.load()?;
+        let mut compose = Compose::find(target, flags, checkout.as_ref())?;
+        let (sources, model) =
+            Box::pin(Sources::load(&target.client, &mut compose, adopts)).await?;
         required_cluster::check(&target.client, &model).await?;
         let history = history::read(&target.client, crate::json::text(&model["name"])).await?;
         let count = model["services"].as_object().map_or(0, serde_json::Map::len);
@@ -221,6 +233,7 @@ impl<'a> Project<'a> {
         let is_failure_final = Rc::default();
         let mut project = Self {
             compose,
+            sources,
             checkout,
             loaded: model.clone(),
             model,
@@ -265,7 +278,7 @@ impl<'a> Project<'a> {
 }
 
 pub(crate) async fn diff(target: &Target, flags: &DiffFlags) -> Outcome {
-    let mut project = Project::load(target, &flags.project).await?;
+    let mut project = Project::load(target, &flags.project, false).await?;
     let builds =
         Box::pin(image_volumes::pin_and_mount(&target.client, &mut project, None, &flags.project))
             .await?;
@@ -285,7 +298,7 @@ pub(crate) async fn deploy(target: &Target, flags: &DeployFlags) -> Outcome {
     let (client, deadline) = (&target.client, flags.options().lock_deadline());
     let mut may_start_over = true;
     loop {
-        let project = Project::load(target, &flags.project).await?;
+        let project = Project::load(target, &flags.project, flags.adopt).await?;
         if project.history.releases.iter().any(|release| release.state == "running") {
             release::wait_until_free(client, &project.stack.name, deadline).await?;
             continue;
@@ -387,6 +400,15 @@ async fn plan_and_apply(
         unshared_paths.iter().map(|text| crate::escape::line(&format!("warning: {text}")));
     match attempt {
         Ok(Attempt::Done) => {
+            if project.sources.is_recorded
+                && !flags.adopt
+                && let Err(error) =
+                    sources::remember(client, &project.compose, &project.stack.name).await
+            {
+                note(format!(
+                    "warning: cannot record the files of this deploy, so name them in the next one too: {error}"
+                ));
+            }
             Box::pin(pulled_tags::move_all(client, &project.stack, &flags.project)).await;
             warnings.for_each(note);
         }
@@ -428,6 +450,7 @@ async fn confirm_and_apply(
     };
     if let Some(old) = old {
         let adopted = async {
+            sources::remember(client, &project.compose, &plan.stack.name).await?;
             project_ports::confirm_all(client, &plan.changes.ports).await?;
             builds.publish(client).await?;
             Box::pin(directories.apply(client, &plan.stack)).await?;

@@ -11,8 +11,9 @@ use shoal_model::spec::volumes::VolumeReplication;
 use shoal_wire::containers::{self, InspectedContainer, ListedContainer};
 use shoal_wire::v1::Member;
 
+use super::comparison::listeners;
 use super::environment::{find_mountpoint, find_node, list_containers};
-use super::images::{PinnedImage, familiar_image};
+use super::images::{self, PinnedImage, familiar_image};
 use super::original_states::OriginalStates;
 use super::paths::RealPath;
 use super::plan::Cluster;
@@ -39,7 +40,7 @@ pub(super) struct OldProject {
     neighbours: BTreeMap<String, Vec<String>>,
 }
 
-fn belongs_to(container: &InspectedContainer, service: &Service) -> bool {
+pub(super) fn belongs_to(container: &InspectedContainer, service: &Service) -> bool {
     container.config.labels.compose_service().is_some_and(|compose| compose.key == service.key)
 }
 
@@ -92,6 +93,12 @@ impl OldProject {
         // An adoption may have been interrupted after it has removed the last container.
         let is_complete =
             containers.is_empty() && new.is_empty() && is_held(stack, cluster) != Some(true);
+        if has_new
+            && !cluster.services.is_empty()
+            && !OriginalStates::are_stored(client, name).await?
+        {
+            check_additions(name, &containers, &new)?;
+        }
         if !adopts {
             if !is_running && !has_new {
                 return Ok(None);
@@ -162,7 +169,7 @@ impl OldProject {
             self.keep_images(client, stack).await?;
         }
         self.keep_hostnames(stack);
-        Ok(())
+        listeners::skip_unused_ports(client, &self.containers, stack).await
     }
 
     /// Returns the anonymous volumes whose data the stack's volumes get, as directories.
@@ -205,21 +212,20 @@ impl OldProject {
         }
     }
 
-    /// Keeps the images that have written the data, even if their tags have moved since.
+    /// Keeps the images that have written the data, even if their tags have moved or their sources have changed since.
     async fn keep_images(&self, client: &Client, stack: &mut Stack) -> Outcome {
-        let tag_of = |service: &Service| service.fields().container().image.clone();
-        let built: Vec<String> =
-            stack.services.iter().filter(|service| service.is_built).map(tag_of).collect();
         for service in &mut stack.services {
-            let tag = tag_of(service);
+            let tag = service.fields().container().image.clone();
             if let Some(old) = self.containers.iter().find(|old| belongs_to(old, service))
                 && familiar_image(&old.config.image) == tag
                 && !tag.contains('@')
-                && !built.contains(&tag)
+                // The comparison reports an image that has been deleted.
+                && !images::inspect(client, &old.image).await.is_err_and(|error| error.is_not_found())
             {
                 PinnedImage::from_engine(client, &tag, &old.image)
                     .await?
                     .write_to(&mut service.spec);
+                service.is_built = false;
             }
         }
         Ok(())
@@ -308,6 +314,20 @@ fn original_source(mount: &Mount, stack: &Stack) -> PathBuf {
 
 fn refuse(reason: &str) -> Failure {
     Failure::failed(format!("{reason}. Nothing was changed"))
+}
+
+/// Fails if Compose only has services that the running stack lacks, such as those of a profile. Undoing their adoption would remove
+/// the whole stack.
+fn check_additions(stack: &str, containers: &[InspectedContainer], new: &[&Service]) -> Outcome {
+    let (added, others): (Vec<_>, Vec<_>) =
+        containers.iter().partition(|old| new.iter().any(|service| belongs_to(old, service)));
+    if others.iter().any(|old| old.is_running()) {
+        return Ok(());
+    }
+    let names = Vec::from_iter(added.iter().map(|old| old.name())).join(" ");
+    Err(refuse(&format!(
+        "stack {stack} already runs, and Compose has containers of further services. To add those to the stack, save any files outside their named volumes and directories, run `docker stop {names}` and `docker rm {names}`, and deploy without --adopt. The services keep their named volumes, and --fill copies their directories"
+    )))
 }
 
 /// Fails if a container that the deploy does not stop writes a volume of a new service.

@@ -9,7 +9,7 @@ use super::origin::Origins;
 use super::plan::Plan;
 use super::volumes::Survey;
 use super::{
-    DeployFlags, DiffFlags, Project, ProjectFlags, Target, anonymous, bundles, domains,
+    DeployFlags, DiffFlags, Project, ProjectFlags, Target, anonymous, bundles, comparison, domains,
     ingress_ports, refuse, refuse_all, report, routes, successors,
 };
 use crate::client::Client;
@@ -117,7 +117,12 @@ pub(super) async fn review(
     let mut losses = plan.data_left_behind(&volumes, &directories.moved());
     losses.extend(volumes.data_behind_pins(&plan.stack));
     losses.extend(unreplaced.iter().flat_map(|old| old.data_left_behind(&plan.stack)));
+    let compared = match unreplaced {
+        Some(old) => Box::pin(comparison::check(client, project, old, flags.accept_changes)).await,
+        None => Ok(()),
+    };
     refuse_all([
+        compared,
         filling,
         unreplaced.map_or(Ok(()), |old| volumes.check_adoption(&plan.stack, old)),
         volumes.check_writers(&plan, project.directory(), old),

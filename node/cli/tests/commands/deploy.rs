@@ -443,14 +443,17 @@ async fn an_older_node_is_named_as_the_cause() {
         (403, "permission denied: GET /shoal/v1/stacks/shop/releases needs the role admin"),
     ] {
         let respond = async {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            let mut request = Vec::new();
-            while !request.ends_with(b"\r\n\r\n") {
-                request.push(stream.read_u8().await.unwrap());
-            }
-            let response =
+            let no_configs = "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n[]".to_owned();
+            let refusal =
                 format!("HTTP/1.1 {status} Refused\r\n\r\n{}", json!({"message": message}));
-            stream.write_all(response.as_bytes()).await.unwrap();
+            for response in [no_configs, refusal] {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let mut request = Vec::new();
+                while !request.ends_with(b"\r\n\r\n") {
+                    request.push(stream.read_u8().await.unwrap());
+                }
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
         };
         let project = json!({"name": "shop"});
         tokio::join!(respond, expect(&server, "deploy -y", &project, 1, "an older shoal"));

@@ -54,7 +54,8 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
         ));
     }
     let project = ProjectFlags { project_name: Some(stack.to_owned()), ..ProjectFlags::default() };
-    let compose = Compose::find(target, &project, None)?;
+    let mut compose = Compose::find(target, &project, None)?;
+    crate::deploy::sources::recall(client, &mut compose, stack).await?;
     let (model, here) = (compose.read_all_profiles()?, find_node(client).await?);
     let destination = Destination { client, stack, compose, model, here };
     release::wait_until_free(client, stack, Instant::now() + flags.timeout).await?;
