@@ -149,11 +149,12 @@ unpack() {
     tar -xzf "$work/$archive" -C "$work" --strip-components 1
 }
 
-# Renames $1.new to $1. Without the syncs, a power failure can leave an empty file. The sync of macOS ignores its argument.
+# Renames $1.new to $1. Without the syncs, a power failure can leave an empty file. The sync of macOS ignores its arguments,
+# and so does that of uutils without -d.
 rename_durably() {
-    sync "$1.new"
+    sync -d "$1.new"
     mv "$1.new" "$1"
-    sync "${1%/*}/"
+    sync -d "${1%/*}/"
 }
 
 # Installs the file $2 as $3, with the mode $1.
@@ -204,7 +205,7 @@ check_host() {
 start_node() {
     settings=/etc/shoal/shoal.toml unit=/etc/systemd/system/shoal.service
     mkdir -p /etc/shoal
-    sync /etc
+    sync -d /etc
     if [ -z "$config" ]; then
         [ -e $settings ] || install_file 644 "$work/shoal.toml" $settings
     elif ! cmp -s "$config" $settings; then

@@ -29,10 +29,10 @@ const START: &str =
 const PACKAGED_PATH: &str = "/usr/bin/shoal";
 pub(super) const INSTALL_PATH: &str = "/usr/local/bin/shoal";
 /// Writes the `$2` bytes of its input to `$1.new`. A lost connection looks like the end of the input.
-const RECEIVE: &str = r#"set -e; mkdir -p "${1%/*}"; sync "${1%/*}/.."; umask 077; cat >"$1.new"
+const RECEIVE: &str = r#"set -e; mkdir -p "${1%/*}"; sync -d "${1%/*}/.."; umask 077; cat >"$1.new"
 if [ "$(wc -c <"$1.new")" -ne "$2" ]; then rm "$1.new"; echo "the copy of $1 is incomplete" >&2; exit 1; fi"#;
-/// Without the syncs, a power failure can leave an empty file.
-const RENAME: &str = r#"sync "$1.new"; mv "$1.new" "$1"; sync "${1%/*}/""#;
+/// Without the syncs, a power failure can leave an empty file. Without `-d`, that of uutils waits for every file system.
+const RENAME: &str = r#"sync -d "$1.new"; mv "$1.new" "$1"; sync -d "${1%/*}/""#;
 const PREPARE_FILE: &str = r#"chmod 644 "$1.new""#;
 /// Checks that the binary runs before it is installed, because the host's C library may be too old.
 const PREPARE_BINARY: &str = r#"chmod 755 "$1.new"
@@ -268,7 +268,7 @@ mod tests {
             "{printed}"
         );
         let printed = trace(dir.path(), &script, &["etc/unit", "4"]);
-        assert_eq!(printed, "sync etc/..\nsync etc/unit.new\nsync etc/\n");
+        assert_eq!(printed, "sync -d etc/..\nsync -d etc/unit.new\nsync -d etc/\n");
     }
 
     #[test]
@@ -288,7 +288,7 @@ mod tests {
         let (printed, file) = configure("right");
         assert_eq!(
             (printed.as_str(), file.as_deref()),
-            ("sync ./file.new\nsync ./\n", Some("right"))
+            ("sync -d ./file.new\nsync -d ./\n", Some("right"))
         );
         let (printed, file) = configure("wrong");
         assert!(printed.contains("invalid settings\nIt runs with its previous"), "{printed}");

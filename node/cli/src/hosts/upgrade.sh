@@ -76,7 +76,7 @@ stage_simulator() {
 
 # Renames the file $1 to $2. After a power failure, $2 is not empty, and once this has returned it is not the old file either.
 rename_durably() {
-    sync "$1" && mv -f "$1" "$2" && sync "${2%/*}/"
+    sync -d "$1" && mv -f "$1" "$2" && sync -d "${2%/*}/"
 }
 
 # Replaces the file $2 with $1. A power failure leaves one of the two. With a hard link, a rollback needs neither time nor
@@ -180,7 +180,7 @@ configure() {
     else
         change=replaced
         cp -p "$1" "$1~"
-        sync "$1~"
+        sync -d "$1~"
     fi
     if [ $change = none ]; then rm "$1.new"; else rename_durably "$1.new" "$1"; fi
     systemctl is-active --quiet shoal.service || return 0
@@ -190,7 +190,7 @@ configure() {
 $(print_log "$began")"
     case $change in
     none) fail "$cause" ;;
-    created) rm "$1" && sync "${1%/*}/" ;;
+    created) rm "$1" && sync -d "${1%/*}/" ;;
     replaced) rename_durably "$1~" "$1" ;;
     esac
     if systemctl restart shoal.service && wait_for_node; then

@@ -252,7 +252,7 @@ impl Image {
         self.check_space(size.saturating_sub(allocated))?;
         // Only a private mount namespace can uncover the image file.
         let script = format!(
-            r#"umount --lazy --no-mtab "$0" && fallocate --length {size} "$0/{FILE}" && sync "$0/{FILE}""#
+            r#"umount --lazy --no-mtab "$0" && fallocate --length {size} "$0/{FILE}" && sync -d "$0/{FILE}""#
         );
         run("unshare", &["--mount", "--propagation=private", "sh", "-c", &script], &[&self.dir])
             .await?;
