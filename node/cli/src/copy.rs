@@ -2,9 +2,12 @@
 //!
 //! The archive passes through a temporary file. An unreadable source then changes nothing in the replica, and a broken download nothing here.
 
+mod owners;
+
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Seek};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
@@ -118,8 +121,20 @@ async fn upload(client: &Client, url: &str, source: &str, destination: &str) -> 
         (Some(parent), Some(name)) if is_directory || !destination.ends_with('/') => (parent, name),
         _ => return Err(Failure::failed(format!("the replica has no directory {destination}"))),
     };
-    let archive =
-        tokio::fs::File::from(pack(Path::new(source), Path::new(name)).map_err(unreadable)?);
+    let scratch = scratch_directory();
+    let unwritable = |error: io::Error| {
+        Failure::failed(format!(
+            "cannot write a temporary file in {}: {error}. Set TMPDIR to another directory. Nothing was copied",
+            scratch.display()
+        ))
+    };
+    let archive = tempfile::tempfile_in(&scratch).map_err(unwritable)?;
+    let archive = pack(archive, Path::new(source), Path::new(name)).map_err(|error| {
+        let is_full =
+            matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        if is_full { unwritable(error) } else { unreadable(error) }
+    })?;
+    let archive = tokio::fs::File::from(archive);
     let chunks = stream::try_unfold(archive, |mut archive| async move {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         let length = archive.read_buf(&mut chunk).await?;
@@ -136,17 +151,35 @@ async fn upload(client: &Client, url: &str, source: &str, destination: &str) -> 
     }
 }
 
+/// `/tmp` is in memory on many systems, and an upload can be large.
+fn scratch_directory() -> PathBuf {
+    let on_disk = Path::new("/var/tmp");
+    let is_usable = rustix::fs::access(on_disk, rustix::fs::Access::WRITE_OK).is_ok();
+    if is_usable && std::env::var_os("TMPDIR").is_none() {
+        on_disk.to_owned()
+    } else {
+        std::env::temp_dir()
+    }
+}
+
 /// With an empty `name`, the archive has only the directory's content, so that the destination keeps its owner and mode.
-fn pack(source: &Path, name: &Path) -> io::Result<File> {
-    let mut builder = tar::Builder::new(tempfile::tempfile()?);
+fn pack(archive: File, source: &Path, name: &Path) -> io::Result<File> {
+    let mut builder = tar::Builder::new(archive);
     builder.follow_symlinks(false);
     // The engine does not unpack GNU's sparse entries on all versions.
     builder.sparse(false);
-    let source = source.canonicalize()?;
-    if source.is_dir() {
-        builder.append_dir_all(name, &source)?;
-    } else {
-        builder.append_path_with_name(&source, name)?;
+    let mut pending = vec![(source.canonicalize()?, name.to_owned())];
+    while let Some((path, name)) = pending.pop() {
+        let metadata = path.symlink_metadata()?;
+        if metadata.is_dir() {
+            for entry in fs::read_dir(&path)? {
+                let child = entry?.file_name();
+                pending.push((path.join(&child), name.join(child)));
+            }
+        }
+        if !name.as_os_str().is_empty() {
+            owners::append(&mut builder, &path, &metadata, &name)?;
+        }
     }
     let mut archive = builder.into_inner()?;
     archive.rewind()?;
@@ -191,11 +224,16 @@ fn unpack(
     name: Option<&OsStr>,
     target: &Path,
 ) -> io::Result<()> {
-    let unpacked = tempfile::Builder::new().prefix(".shoal-cp-").tempdir_in(scratch)?;
+    // The files' owners must not reach them before they are in place.
+    let private = fs::Permissions::from_mode(0o700);
+    let unpacked =
+        tempfile::Builder::new().prefix(".shoal-cp-").permissions(private).tempdir_in(scratch)?;
     let root = unpacked.path().join("root");
     archive.rewind()?;
     // This writes nothing outside the directory, whatever paths and links the container has.
-    tar::Archive::new(archive).unpack(&root)?;
+    tar::Archive::new(&archive).unpack(&root)?;
+    archive.rewind()?;
+    owners::restore(archive, &root)?;
     merge(&name.map_or_else(|| root.clone(), |name| root.join(name)), target)
 }
 
@@ -232,7 +270,8 @@ mod tests {
             fs::write(path(name), text).unwrap();
         }
         let copy = || {
-            let archive = pack(&path("new"), Path::new("data")).unwrap();
+            let archive =
+                pack(tempfile::tempfile().unwrap(), &path("new"), Path::new("data")).unwrap();
             unpack(archive, root.path(), Some(OsStr::new("data")), &path("old"))
         };
         std::os::unix::fs::symlink(path("outside"), path("old/link")).unwrap();
