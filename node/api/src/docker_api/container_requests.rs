@@ -3,6 +3,7 @@
 use axum::extract::Request;
 use axum::http::Method;
 use axum::response::Response;
+use shoal_runtime::docker::Staged;
 
 use crate::docker_api::containers::{self, Routed, Target};
 use crate::docker_api::{compose_containers, exec, network_ids, passthrough, user_containers};
@@ -42,6 +43,19 @@ pub(super) async fn send(api: Api, request: Request) -> Result<Response, ApiErro
             compose_containers::check_start(&api, id).await?;
             Ok(passthrough::forward_or_refuse(api, request).await)
         }
+        Some((false, "archive", id)) => {
+            // The engine has made its own mounts by the time it responds.
+            let _staged = Box::pin(stage_subpaths(&api, id)).await?;
+            Ok(passthrough::forward_or_refuse(api, request).await)
+        }
         _ => Ok(passthrough::forward_or_refuse(api, request).await),
     }
+}
+
+async fn stage_subpaths(api: &Api, container: &str) -> Result<Staged, ApiError> {
+    let client = api.engine.client().map_err(|error| passthrough::to_api_error(&error))?;
+    let found = api.engine.find(&format!("/containers/{container}/json")).await;
+    let found = found.map_err(|error| passthrough::to_api_error(&error))?;
+    let staged = Staged::for_archive(client, found.unwrap_or_default()).await;
+    staged.map_err(|error| ApiError::unavailable(error.to_string()))
 }

@@ -30,6 +30,7 @@ use self::image::Pulls;
 use self::observe::{ContainerCache, ReportOrder};
 pub use self::probes::kill_command;
 use self::started::HealthCheckCache;
+pub use self::subpaths::Staged;
 use super::admission::{self, ActionLimiter};
 use super::archive::{LogArchive, SAVE_TIMEOUT};
 use super::reports::Reports;

@@ -353,7 +353,7 @@ pub(super) async fn create(
         Box::pin(rotation.apply(shared, &mut body)).await?;
     }
     shared.current_run.label(&mut body);
-    let _placeholders = Staged::placeholders(task, &body)?;
+    let _placeholders = Staged::placeholders(task, &body).await?;
     let options = CreateContainerOptionsBuilder::default().name(name).build();
     let created = shared
         .engine

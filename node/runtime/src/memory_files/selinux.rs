@@ -6,15 +6,21 @@
 use std::path::Path;
 use std::{fs, io};
 
-use rustix::fs::{XattrFlags, setxattr};
+use rustix::fs::{XattrFlags, getxattr, setxattr};
 use shoal_system::task::spawn_blocking;
 
 use super::{MemoryFiles, prepare_dir};
 
+const ATTRIBUTE: &str = "security.selinux";
 const CONTAINER_FILE: &[u8] = b"system_u:object_r:container_file_t:s0\0";
 
-fn label(directory: &Path) -> io::Result<()> {
-    Ok(setxattr(directory, "security.selinux", CONTAINER_FILE, XattrFlags::empty())?)
+pub(crate) fn label(path: &Path) -> io::Result<()> {
+    Ok(setxattr(path, ATTRIBUTE, CONTAINER_FILE, XattrFlags::empty())?)
+}
+
+pub(crate) fn is_labelled(path: &Path) -> bool {
+    let mut value = [0; CONTAINER_FILE.len()];
+    getxattr(path, ATTRIBUTE, &mut value[..]).is_ok() && value == CONTAINER_FILE
 }
 
 /// Tests that secrets and configs can be labelled for containers.
