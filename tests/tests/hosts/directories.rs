@@ -158,3 +158,56 @@ fn the_volume_of_an_image_keeps_its_data_from_compose_and_back() -> Result<()> {
     run("shoal down -y --volumes", 0, "DELETE volume shop_web_data.1")?;
     bed.done()
 }
+
+const PARTS: &str = r#"
+name: shop
+x-service: &service
+  image: shoal/busybox:1
+  command: sleep 1d
+  stop_signal: SIGKILL
+  deploy: { update_config: { monitor: 1s } }
+services:
+  library: { <<: *service, volumes: ["./data/media:/media", "./settings.json:/settings.json"] }
+  fetcher:
+    <<: *service
+    volumes: ["./data/media/inbox:/inbox"]
+    healthcheck: { test: "true", interval: 20m }
+  reader: { <<: *service, volumes: ["./data:/all:ro"], profiles: [later] }
+"#;
+
+#[test]
+fn each_mount_of_a_project_behind_a_link_shows_what_it_showed_under_compose() -> Result<()> {
+    let bed = Testbed::cluster(1)?;
+    let directory = bed.directory().join("disk/shop");
+    fs::create_dir_all(directory.join("data/media/inbox"))?;
+    std::os::unix::fs::symlink(&directory, bed.directory().join("shop"))?;
+    fs::write(directory.join("compose.yaml"), PARTS)?;
+    for name in ["data/media/diary", "data/notes", "settings.json"] {
+        fs::write(directory.join(name), "text\n")?;
+    }
+    let run = |script: &str, code, text| run_in_project(&bed, bed.host(0), script, code, text);
+    let engine = bed.host(0).engine().url();
+    let compose = |arguments: &str| format!("export PWD DOCKER_HOST={engine}; compose {arguments}");
+    run(&compose("up -d && compose exec -T library sh -c 'echo new >/settings.json'"), 0, "")?;
+    run(&compose("up -d --force-recreate library"), 0, "")?;
+    run("shoal deploy -y --adopt", 1, "settings.json has been changed")?;
+    run(
+        "sed -i 's|:/settings.json|&:rw|' compose.yaml; shoal deploy -y --adopt",
+        1,
+        "move it into",
+    )?;
+    run("sed -i 's|:rw|:ro|' compose.yaml; shoal deploy -y --adopt --timeout 25s", 0, "")?;
+
+    let search = r"find / \( -path /proc -o -path /sys \) -prune -o -name diary -print | wc -l";
+    run(&format!("shoal exec fetcher {search} | grep -x 0"), 0, "")?;
+    let copies =
+        "shoal exec library chown 999:998 /media/diary && shoal cp library:/media/diary . &&
+        shoal cp diary fetcher:/inbox && shoal cp fetcher:/inbox/diary back && cmp diary back";
+    run(copies, 0, "")?;
+    run("shoal exec library stat -c %u:%g /media/inbox/diary", 0, "999:998")?;
+
+    run("shoal deploy -y --profile later", 0, "")?;
+    run("shoal exec library sh -c 'echo live >/media/diary'", 0, "")?;
+    run("shoal exec reader cat /all/notes /all/media/diary | xargs", 0, "text live")?;
+    bed.done()
+}

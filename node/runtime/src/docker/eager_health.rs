@@ -2,7 +2,7 @@
 //!
 //! The engine's `StartInterval` is no substitute: it needs Docker 25 and a start period, has no backoff, and keeps its pace on an
 //! overloaded host. These checks only make a task ready sooner. Their failures do not count, and they end with the engine's
-//! first verdict. A container on [fresh storage](super::fresh_storage) gets none, because they could pass too early.
+//! first verdict. A pass does not count while the container may be initialising [fresh storage](super::fresh_storage).
 //!
 //! A pass is provisional: the checks go on, and a failure withdraws it. An update that is still being monitored thus notices a version
 //! that works only for its first seconds. The engine does not know of the pass, so it ignores its own failures for the whole start
@@ -170,10 +170,12 @@ fn start(
             !has_passed && shared.files.load(found.task, SAVED_NEW_VERSION) == Some(true);
         let plan = if is_new_version { plan.for_new_version() } else { plan };
         spawn_task(async move {
-            if !has_passed && storage.lacks_data().await {
-                return;
-            }
-            let (check, report) = (|| check_once(&target, &plan), || target.report());
+            let check = || {
+                let is_pending =
+                    verdict.upgrade().is_some_and(|verdict| *locked(&verdict) == Verdict::Pending);
+                check_once(&target, &plan, is_pending.then_some(&storage))
+            };
+            let report = || target.report();
             run(&plan, &verdict, check, report).await;
         });
     }
@@ -228,10 +230,11 @@ enum Attempt {
     NotRun,
 }
 
-/// Runs the check unless the engine has better things to do, and saves a pass before anyone learns of it.
-async fn check_once(target: &ContainerTarget, plan: &Plan) -> Attempt {
+/// Runs the check unless the engine has better things to do, and saves a pass before anyone learns of it. `storage` is set until
+/// the first pass.
+async fn check_once(target: &ContainerTarget, plan: &Plan, storage: Option<&Storage>) -> Attempt {
     let Some(shared) = target.shared.upgrade() else { return Attempt::NotRun };
-    let Some(_permit) = shared.limiter.acquire_check().await else { return Attempt::NotRun };
+    let Some(permit) = shared.limiter.acquire_check().await else { return Attempt::NotRun };
     if shared.engine.is_slow()
         || target.is_suspended()
         || shared.eager_checks.has_just_passed(&target.container)
@@ -248,6 +251,12 @@ async fn check_once(target: &ContainerTarget, plan: &Plan) -> Attempt {
             return Attempt::Failed(began.elapsed());
         }
         _ => return Attempt::NotRun,
+    }
+    drop(permit);
+    if let Some(storage) = storage
+        && storage.may_be_initialising().await
+    {
+        return Attempt::Failed(began.elapsed());
     }
     let at = wall_now();
     shared.files.save(target.task, SAVED_PASS, &(&target.container, at));
