@@ -25,7 +25,7 @@ pub(crate) fn install() -> io::Result<()> {
 pub(crate) async fn run_command(command: impl Future<Output = Outcome>) -> Outcome {
     tokio::select! {
         biased;
-        outcome = command => outcome?,
+        outcome = command => crate::lease::report_loss().and(outcome)?,
         () = overdue() => return Err(Failure::new(Code::Interrupted, UNFINISHED)),
     }
     // After a success, a shell would go on with the next command of its script.

@@ -1,46 +1,27 @@
 //! The lease that a command holds on a release, an operation or a one-off container.
 //!
-//! While it is held, other commands wait for the work, and no upgrade, reboot or deletion of a host is cleared. A lease that has
-//! lapsed can be renewed until another command takes the work over or the cluster ends it, so a command outlasts a brief loss of its
-//! network.
+//! While it is held, other commands wait for the work, and no upgrade, reboot or deletion of a host is cleared.
+//! [`shoal_client::lease`] renews it, and stops the changes of a command that has lost it.
 
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+pub(crate) use shoal_client::lease::{Lease, confirm_blocking};
+use shoal_client::lease::{RENEWAL_INTERVAL, check_loss};
 use shoal_model::io::operations::LEASE;
 use shoal_wire::v1::RECONNECT_TIMEOUT;
-use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::time::sleep;
 
-use crate::client::{Client, ClientError, Refusal};
-use crate::interrupt;
+use crate::client::{Client, ClientError};
+use crate::escape;
+use crate::exit::{Failure, Outcome};
 use crate::output::note;
 
 const DURATION: Duration = Duration::from_millis(LEASE.0);
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(LEASE.0 / 4);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// It is renewed until it is dropped, also after a signal.
-pub(crate) struct Lease {
-    _renewal: AbortOnDropHandle<()>,
-}
-
-impl Lease {
-    /// Posts `body` to `path` for each renewal. `on_loss` gets the reason if another command takes the work over.
-    pub(crate) fn keep(client: &Client, path: String, body: Value, on_loss: fn(&str)) -> Self {
-        let client = client.clone();
-        let renewal = interrupt::exempt(async move {
-            loop {
-                sleep(RENEWAL_INTERVAL).await;
-                if let Ok(Err(ClientError::Refused { reason: Refusal::Conflict, message })) =
-                    timeout(RENEWAL_INTERVAL, client.post(&path, &body)).await
-                {
-                    return on_loss(&message);
-                }
-            }
-        });
-        Self { _renewal: AbortOnDropHandle::new(tokio::spawn(renewal)) }
-    }
+/// Replaces the outcome of a command that has lost its lock. Its own account of the state and its remedies are outdated.
+pub(crate) fn report_loss() -> Outcome {
+    check_loss().map_err(|loss| Failure::failed(escape::line(&loss.to_string())))
 }
 
 /// Repeats a read for as long as the holder of a lease may take to get its node back.

@@ -81,7 +81,7 @@ pub(crate) async fn run(target: &Target, flags: &RunFlags) -> Outcome {
     let path = format!("/shoal/v1/services/{}/run", url_encode(&service));
     let StartedOneOff { name } = client.post_as(&path, &request).await?;
     let job = Job { client, path: format!("/shoal/v1/one-offs/{name}"), name: &name };
-    let _lease = Lease::keep(client, format!("{}/renew", job.path), Value::Null, |_| {});
+    let _lease = Lease::keep(client, format!("{}/renew", job.path), Value::Null);
     let _hold = AbortOnDropHandle::new(tokio::spawn(interrupt::exempt(hold(
         client.clone(),
         job.path.clone(),

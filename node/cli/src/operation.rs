@@ -12,7 +12,7 @@ use shoal_wire::v1::{NewOperation, OperationEnd, OperationRenewal, StartedOperat
 use tokio::time::sleep;
 
 use crate::client::{Client, ClientError, Refusal, url_encode};
-use crate::exit::{Failure, Outcome};
+use crate::exit::Failure;
 use crate::interrupt;
 use crate::lease::Lease;
 use crate::output::note;
@@ -31,7 +31,6 @@ pub(crate) struct Tracker {
 }
 
 struct Record {
-    client: Client,
     name: String,
     run: String,
     lease: Lease,
@@ -39,10 +38,6 @@ struct Record {
 
 fn path_of(name: &str) -> String {
     format!("{ROOT}/{}", url_encode(name))
-}
-
-fn renewal_path_of(name: &str) -> String {
-    format!("{}/renew", path_of(name))
 }
 
 impl Tracker {
@@ -54,11 +49,9 @@ impl Tracker {
         let NewOperation { run, operation: Operation { name, stopped, .. } } = request;
         match response {
             Ok(started) => {
-                let path = renewal_path_of(&name);
-                let renewal = json!(OperationRenewal { run: run.clone() });
-                let lease =
-                    Lease::keep(client, path, renewal, |reason| note(format!("warning: {reason}")));
-                let record = Record { client: client.clone(), name, run, lease };
+                let path = format!("{}/renew", path_of(&name));
+                let lease = Lease::lock(client, path, json!(OperationRenewal { run: run.clone() }));
+                let record = Record { name, run, lease };
                 Ok(Self { started, record: Some(record) })
             }
             Err(ClientError::Refused {
@@ -97,24 +90,11 @@ impl Tracker {
         &self.started.stopped
     }
 
-    /// Renews the lease, and fails if another command has taken it. Call it before each step that the other command could not
-    /// survive. Any other error leaves the lease with this run, and shows again in that step.
-    pub(crate) async fn check_lease(&self) -> Outcome {
-        let Some(Record { client, name, run, .. }) = &self.record else { return Ok(()) };
-        let renewal = json!(OperationRenewal { run: run.clone() });
-        match client.post(&renewal_path_of(name), &renewal).await {
-            Err(ClientError::Refused { reason: Refusal::Conflict, message }) => Err(
-                Failure::failed(format!("{message}, so this one has stopped: see `shoal status`")),
-            ),
-            _ => Ok(()),
-        }
-    }
-
     pub(crate) async fn end(self, ending: Ending) {
-        let Some(Record { client, name, run, lease }) = self.record else { return };
-        drop(lease);
+        let Some(Record { name, run, lease }) = self.record else { return };
         let (path, body) = (format!("{}/end", path_of(&name)), json!(OperationEnd { run, ending }));
-        if let Err(error) = interrupt::shield(client.post(&path, &body)).await
+        if let Err(error) = lease.end(&path, &body).await
+            && !matches!(error, ClientError::LockLost(_))
             && ending == Ending::Finished
         {
             note(format!(

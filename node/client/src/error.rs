@@ -57,6 +57,12 @@ pub enum ClientError {
         "interrupted while the node was working on a request, which it may still complete; check before you retry"
     )]
     Abandoned,
+    /// The request was not sent.
+    #[error("{0}, so this command has stopped, and changes nothing more: see `shoal status`")]
+    LockLost(String),
+    /// The request was not sent.
+    #[error("no further change was made, because this command cannot renew its lock: {0}")]
+    LockUnconfirmed(String),
 }
 
 /// Why a node has not done what it was asked to.
@@ -137,7 +143,7 @@ impl ClientError {
     pub fn is_temporary(&self) -> bool {
         match self {
             Self::Refused { reason, .. } => *reason == Refusal::Unavailable,
-            Self::Cancelled => false,
+            Self::Cancelled | Self::LockLost(_) => false,
             _ => true,
         }
     }
@@ -152,6 +158,8 @@ impl ClientError {
                 | Self::OtherCluster(_)
                 | Self::Denied(_)
                 | Self::Cancelled
+                | Self::LockLost(_)
+                | Self::LockUnconfirmed(_)
         )
     }
 

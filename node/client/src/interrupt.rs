@@ -18,7 +18,7 @@ use nix::unistd::Pid;
 use signal_hook::iterator::Signals;
 use tokio_util::sync::CancellationToken;
 
-use crate::children;
+use crate::{children, lease};
 
 /// How long a command may take to react to a signal, apart from the steps that it must finish.
 const GRACE: Duration = Duration::from_secs(1);
@@ -65,6 +65,7 @@ pub fn install(print: fn(&str)) -> io::Result<()> {
     for &number in &numbers {
         signal_hook::flag::register_usize(number, Arc::clone(&STATE.signal), number as usize)?;
     }
+    signal_hook::flag::register(Signal::SIGCONT as i32, Arc::clone(&lease::IS_IN_DOUBT))?;
     let signals = Signals::new(numbers)?;
     thread::Builder::new().name("signals".to_owned()).spawn(|| supervise(signals)).map(drop)
 }

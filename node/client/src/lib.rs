@@ -2,13 +2,14 @@
 //!
 //! [`Client`] has a method for each common request, [`docker`] has the types of the responses, and [`Refusal`] says why a node has
 //! refused a request. A [`Search`] finds a member of a cluster that responds. A process that calls [`interrupt::install`] sends no
-//! further request after a signal.
+//! further request after a signal, and one that has lost a [`lease`] sends no further change.
 
 pub mod children;
 pub mod docker;
 mod error;
 mod failover;
 pub mod interrupt;
+pub mod lease;
 pub mod login;
 pub mod relay;
 mod remote;

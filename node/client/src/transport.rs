@@ -1,6 +1,7 @@
 //! HTTP client for a node's Unix socket, directly or over ssh, or for its TLS API: small requests with timeouts, and unbounded streams.
 //!
-//! This is where a [signal](crate::interrupt) takes effect: no request is sent after it.
+//! This is where a [signal](crate::interrupt) takes effect: no request is sent after it. The same holds for
+//! changes after the loss of a [lease].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,6 +24,7 @@ use tokio::net::UnixStream;
 
 use crate::error::{ClientError, error_from_response};
 use crate::failover::Failover;
+use crate::lease::{self, GuardedBody};
 use crate::login::{Attempt, SILENCE};
 use crate::remote::Remote;
 use crate::roster::Roster;
@@ -185,7 +187,8 @@ impl Client {
     ) -> Result<Response<Incoming>, ClientError> {
         let request = Request::builder().method(method).uri(path);
         let request = request.header("Content-Type", "application/x-tar").header("TE", "trailers");
-        let response = abandon_after_signal(Box::pin(self.send_request(request, body))).await?;
+        let sent = Box::pin(self.send_request(request, GuardedBody::new(body)));
+        let response = abandon_after_signal(sent).await?;
         check(response, StatusCode::is_success).await
     }
 
@@ -352,11 +355,25 @@ impl Endpoint {
         if let Self::Remote(Remote { token: Some(token), .. }) = self {
             request = request.header("Authorization", format!("Bearer {}", **token));
         }
-        let stream = interrupt::cancellable(self.connect()).await??;
         if request.method_ref().is_some_and(Method::is_safe) {
+            let stream = interrupt::cancellable(self.connect()).await??;
             interrupt::cancellable(send_over(stream, request, body)).await?
         } else {
+            let stream = interrupt::cancellable(self.connect_for_change()).await??;
             interrupt::atomic(send_over(stream, request, body)).await?
+        }
+    }
+
+    /// The leases are checked last, because connecting can take long.
+    async fn connect_for_change(&self) -> Result<Box<dyn Stream>, ClientError> {
+        loop {
+            if !lease::is_confirmed() {
+                lease::confirm().await?;
+            }
+            let stream = self.connect().await?;
+            if lease::is_confirmed() {
+                return Ok(stream);
+            }
         }
     }
 
@@ -457,6 +474,10 @@ async fn check(
     let status = response.status();
     if is_expected(&status) {
         return Ok(response);
+    }
+    // It may be the first sign of a takeover, and the command may be about to undo its work.
+    if status == StatusCode::CONFLICT {
+        lease::doubt();
     }
     Err(error_from_response(status, &with_timeout(read(response.into_body())).await?))
 }

@@ -408,7 +408,6 @@ impl Restore<'_> {
                 is_unchanged: false,
             };
             for (done, import) in plan.imports.iter().enumerate() {
-                tracker.check_lease().await.map_err(unfinished)?;
                 match self.import(import, tracker.attempt()).await {
                     // A new service must not start on an empty volume.
                     Err(error) if done > 0 || !error.is_unchanged || !plan.early.is_empty() => {
@@ -420,7 +419,6 @@ impl Restore<'_> {
             let volumes = Vec::from_iter(plan.imports.iter().map(|import| import.volume.as_str()));
             standby::wait_for_copies(self.client, &volumes).await.map_err(unfinished)?;
             for service in &plan.late {
-                tracker.check_lease().await.map_err(unfinished)?;
                 self.create_service(plan, service, &asset_ids).await.map_err(unfinished)?;
             }
             Ok(())

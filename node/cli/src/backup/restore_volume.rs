@@ -147,10 +147,6 @@ async fn import_all(
     let mut restored: Vec<&str> = Vec::new();
     for &(backup, index) in streams {
         let volume = &backup.streams[index].name;
-        tracker
-            .check_lease()
-            .await
-            .map_err(|failure| OperationError { failure, is_unchanged: false })?;
         if let Err(mut error) =
             import(client, repository, (backup, index), volume, node, tracker.attempt()).await
         {

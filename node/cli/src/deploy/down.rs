@@ -17,7 +17,7 @@ use shoal_model::spec::files::AssetKind;
 use shoal_wire::v1::NewRelease;
 
 use self::plan::{Fate, Inventory, Ownership, Plan, RECORD};
-pub(super) use self::returning::refuse_during_return;
+pub(crate) use self::returning::refuse_during_return;
 use super::attempts::LastAttempt;
 use super::compose::{self, Compose};
 use super::release::{self, Release};
@@ -154,9 +154,14 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
         prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
     }
     let deadline = Instant::now() + flags.timeout;
-    let removed = remove_services(client, stack, &plan, after).await;
-    removed.map_err(|failure| before_volumes(failure, &plan))?;
-    remove_rest(client, stack, &plan, deadline).await.map_err(|failure| {
+    let release =
+        lock(client, stack, after).await.map_err(|failure| before_volumes(failure, &plan))?;
+    release.end_with(Box::pin(remove_all(client, stack, &plan, deadline)).await).await
+}
+
+async fn remove_all(client: &Client, stack: &str, plan: &Plan, deadline: Instant) -> Outcome {
+    remove_services(client, stack, plan).await.map_err(|failure| before_volumes(failure, plan))?;
+    remove_rest(client, stack, plan, deadline).await.map_err(|failure| {
         let state = format!(
             "The services of stack {stack} are removed. Run the command again to remove the rest"
         );
@@ -173,31 +178,30 @@ fn before_volumes(failure: Failure, plan: &Plan) -> Failure {
     if plan.deletes_volumes { failure.with_state("No volume was deleted") } else { failure }
 }
 
-/// Holds the stack's lock, and fails if there has been a release since number `after`.
-async fn remove_services(client: &Client, stack: &str, plan: &Plan, after: u64) -> Outcome {
+/// Takes the stack's lock, and fails if there has been a release since number `after`.
+async fn lock(client: &Client, stack: &str, after: u64) -> Result<Release, Failure> {
     let origin = format!("{REMOVAL_PREFIX}{}", origin::describe_user());
     let request = NewRelease { after, origin, returns_to: None };
     let release = Release::begin(client, stack, &request).await?;
-    let release =
-        release.map_err(|reason| Failure::failed(format!("{reason}. Nothing was changed")))?;
-    let removed = async {
-        if let Some(value) = plan.record() {
-            let record = read_record(client, stack).await?;
-            record.replace(client, &value).await?;
-        }
-        for (index, service) in plan.services.iter().enumerate() {
-            match client.remove_service(&service.id).await {
-                Err(error) if !error.is_not_found() => {
-                    let left =
-                        Vec::from_iter(plan.services[index..].iter().map(Service::name)).join(", ");
-                    return Err(Failure::from(error).after_change(format!("Services that are left: {left}. Run the command again to remove them, or `shoal deploy` to restore any others")));
-                }
-                _ => {}
+    release.map_err(|reason| Failure::failed(format!("{reason}. Nothing was changed")))
+}
+
+async fn remove_services(client: &Client, stack: &str, plan: &Plan) -> Outcome {
+    if let Some(value) = plan.record() {
+        let record = read_record(client, stack).await?;
+        record.replace(client, &value).await?;
+    }
+    for (index, service) in plan.services.iter().enumerate() {
+        match client.remove_service(&service.id).await {
+            Err(error) if !error.is_not_found() => {
+                let left =
+                    Vec::from_iter(plan.services[index..].iter().map(Service::name)).join(", ");
+                return Err(Failure::from(error).after_change(format!("Services that are left: {left}. Run the command again to remove them, or `shoal deploy` to restore any others")));
             }
+            _ => {}
         }
-        Ok(())
-    };
-    release.end_with(removed.await).await
+    }
+    Ok(())
 }
 
 /// Waits until the containers of the removed services have stopped, and removes their networks.

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::driver::{Finished, Written};
 use super::history;
-use crate::client::{Client, ClientError, Refusal, url_encode};
+use crate::client::{Client, ClientError, Refusal, decode, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::interrupt;
@@ -28,7 +28,7 @@ pub(super) struct Release {
     stack: String,
     pub(super) record: v1::Release,
     started: Instant,
-    _lease: Lease,
+    lease: Lease,
 }
 
 pub(super) fn stack_path(stack: &str) -> String {
@@ -86,24 +86,25 @@ impl Release {
                 response => response?,
             };
         warnings.iter().for_each(|text| note(format!("warning: {text}")));
-        // The next query of the progress fails if the lease is lost.
-        let renewal = json!(ReleaseUpdate::Renew);
-        let _lease = Lease::keep(client, format!("{path}/{}", record.id), renewal, |_| {});
+        let lease =
+            Lease::lock(client, format!("{path}/{}", record.id), json!(ReleaseUpdate::Renew));
         Ok(Ok(Self {
             client: client.clone(),
             stack: stack.to_owned(),
             record,
             started: Instant::now(),
-            _lease,
+            lease,
         }))
     }
 
     /// It also works after a signal, so that none leaves the stack locked.
     pub(super) async fn update(&self, update: &ReleaseUpdate) -> Written {
         let path = format!("{}/releases/{}", stack_path(&self.stack), self.record.id);
-        let response: ReleaseWarnings =
-            interrupt::shield(self.client.post_as(&path, update)).await?;
-        Ok(response.warnings)
+        let response = match update {
+            ReleaseUpdate::End { .. } => self.lease.end(&path, &json!(update)).await?,
+            _ => self.lease.post(&path, &json!(update)).await?,
+        };
+        Ok(decode::<ReleaseWarnings>(response)?.warnings)
     }
 
     async fn store_outcome(&self, outcome: ReleaseOutcome) -> Outcome {

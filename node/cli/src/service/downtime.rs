@@ -114,10 +114,6 @@ pub(crate) async fn run_while_stopped(
             Err(error) if !error.is_unchanged || tracker.is_repeat() => return Err(error.failure),
             outcome => outcome,
         };
-        if !counts.is_empty() {
-            // A command that has taken over may be replacing the data again.
-            interrupt::shield(tracker.check_lease()).await?;
-        }
         let mut started = Vec::new();
         for (name, count) in &counts {
             started.push((name, interrupt::shield(set_replicas(client, name, *count)).await?));
@@ -138,10 +134,6 @@ pub(crate) async fn run_while_stopped(
         }
         Ok((Err(error), _)) => {
             (Ending::Unchanged, error.failure, "The services are starting again".to_owned())
-        }
-        // The command that has taken over needs the services to stay stopped.
-        Err(failure) if interrupt::shield(tracker.check_lease()).await.is_err() => {
-            return Err(failure);
         }
         Err(failure) => {
             (Ending::Unfinished, failure, format!("To start the services again, run {remedy}"))

@@ -8,6 +8,10 @@ use std::{fs, thread};
 
 use join_token::Token;
 use membership::time::Wall;
+use nix::sys::signal::Signal;
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
+use nix::unistd::Pid;
 use serde_json::{Value, json};
 use shoal_api::backend::Backend;
 use shoal_backups::state::ClusterState;
@@ -20,6 +24,7 @@ use shoal_secrets::secret_key::SecretKey;
 use shoal_secrets::vault::Vault;
 
 use crate::harness::{ALPHA, Cluster, TestNode};
+use crate::interruptions::signals;
 use crate::interruptions::stand_ins::serve_engine;
 use crate::run::{Output, Server, output, words};
 
@@ -33,7 +38,7 @@ struct Imports {
     done: Vec<String>,
     /// The import of this volume fails.
     failing: &'static str,
-    /// The restore loses its lease during the import of this volume.
+    /// The restore is suspended, and loses its lease, during the import of this volume.
     displacing: &'static str,
     /// The services that had replicas during an import, and the jobs that ran.
     active: Vec<String>,
@@ -144,6 +149,8 @@ fn answer_import(
         let run = cluster.core().operation(&name).unwrap().run.unwrap();
         let end = OperationChange::End { name, run, ending: Ending::Unfinished };
         cluster.execute(ALPHA, Command::Operation(end)).unwrap();
+        let command = getsockopt(client.get_ref(), PeerCredentials).unwrap().pid();
+        signals::deliver(Pid::from_raw(command), Signal::SIGCONT);
     }
     let (status, body) = if log.failing == volume {
         ("409 Conflict", r#"{"message":"the disk is full"}"#)

@@ -1,7 +1,7 @@
 //! The file that stands in for a directory whose data is in a volume, and the synced renames that put it there.
 //!
 //! Compose would start on an empty directory if the path were missing, but fails on a file. The directory and its marker are
-//! therefore exchanged in one atomic step, with a second path beside them.
+//! therefore exchanged in one atomic step, with a second path beside them. Each change first confirms the command's locks.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -12,6 +12,7 @@ use shoal_compose::Directory;
 use tempfile::NamedTempFile;
 
 use crate::deploy::paths::RealPath;
+use crate::lease::confirm_blocking;
 use crate::output::note;
 
 /// The first line of a marker. Later releases must recognise it.
@@ -49,22 +50,26 @@ fn sync_parent(path: &Path) -> io::Result<()> {
 }
 
 pub(in crate::deploy) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    confirm_blocking()?;
     fs::rename(from, to)?;
     sync_parent(to).and(sync_parent(from))
 }
 
 fn exchange(one: &Path, other: &Path) -> io::Result<()> {
+    confirm_blocking()?;
     renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?;
     sync_parent(one)
 }
 
 pub(in crate::deploy) fn create_directory(path: &Path) -> io::Result<()> {
+    confirm_blocking()?;
     fs::create_dir_all(path)?;
     sync_parent(path)
 }
 
 pub(in crate::deploy) fn remove_if_present(directory: &Path) -> io::Result<()> {
     if directory.try_exists()? {
+        confirm_blocking()?;
         fs::remove_dir_all(directory)?;
     }
     Ok(())
@@ -76,6 +81,7 @@ pub(in crate::deploy) fn set_aside(Directory { path, volume, .. }: &Directory) -
     if is_marker(path) {
         return Ok(());
     }
+    confirm_blocking()?;
     let mut marker = File::create(aside(path))?;
     write!(
         marker,
@@ -94,6 +100,7 @@ pub(in crate::deploy) fn put_back(path: &Path) -> io::Result<()> {
         exchange(path, &aside(path))?;
     }
     if is_marker(&aside(path)) {
+        confirm_blocking()?;
         fs::remove_file(aside(path))?;
         sync_parent(path)?;
     }

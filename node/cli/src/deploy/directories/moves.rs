@@ -112,7 +112,7 @@ impl Move {
             return rename(&self.mountpoint, &aside(self.path()));
         }
         copy(&self.mountpoint, &aside(self.path()))?;
-        fs::remove_dir_all(&self.mountpoint)
+        remove_if_present(&self.mountpoint)
     }
 
     fn go_back(&self) -> io::Result<()> {

@@ -31,7 +31,7 @@ impl Returning {
 }
 
 /// Call it after reading the stack's history, so that a return which begins later outdates the caller's release.
-pub(in crate::deploy) async fn refuse_during_return(client: &Client, stack: &str) -> Outcome {
+pub(crate) async fn refuse_during_return(client: &Client, stack: &str) -> Outcome {
     let record = read_record(client, stack).await?;
     match Ownership::parse(record.value().as_deref()).returning {
         Some(returning) => Err(returning.refuse(stack, record.name())),

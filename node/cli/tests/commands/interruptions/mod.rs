@@ -5,7 +5,7 @@ mod conversion;
 mod nodes;
 mod processes;
 mod proxy;
-mod signals;
+pub(crate) mod signals;
 pub(crate) mod stand_ins;
 
 use std::cell::Cell;

@@ -17,7 +17,7 @@ fn read_status(dir: &Path, field: &str) -> Option<String> {
 
 /// Sends the signal, and returns when its handler has run or the command has ended. On a busy machine, another thread of the
 /// command could otherwise go on with the next step first.
-pub(super) fn deliver(command: Pid, signal: Signal) {
+pub(crate) fn deliver(command: Pid, signal: Signal) {
     // The command may have ended if it has sent two requests at once.
     let _ = kill(command, signal);
     let process = PathBuf::from(format!("/proc/{command}"));

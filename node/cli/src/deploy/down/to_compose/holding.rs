@@ -4,7 +4,7 @@
 //! enters and leaves it with one rename, so it is complete whenever it is there.
 
 use std::fs;
-use std::io::{self, PipeReader};
+use std::io::{self, PipeReader, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -20,6 +20,7 @@ use crate::client::{Client, url_encode};
 use crate::deploy::directories::{marker, moves};
 use crate::deploy::environment::{create_volume, find_mountpoint};
 use crate::exit::{Failure, Outcome};
+use crate::lease::confirm_blocking;
 use crate::output::note;
 use crate::volumes::archive::{self, Output};
 
@@ -39,14 +40,24 @@ fn is_ordinary(data: &Path) -> io::Result<bool> {
     Ok(own.is_dir() && own.dev() == parent.dev())
 }
 
+/// Stops the unpacking once the command has lost its lock, because another one may be using the same directory.
+struct GuardedArchive(PipeReader);
+
+impl Read for GuardedArchive {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.0.read(buffer)?;
+        confirm_blocking().map(|()| length)
+    }
+}
+
 #[cfg(feature = "node")]
-fn unpack(mut archive: PipeReader, directory: &Path) -> io::Result<()> {
+fn unpack(mut archive: GuardedArchive, directory: &Path) -> io::Result<()> {
     shoal_volume_sync::import(&mut archive, directory, &mut |_| {}).map_err(io::Error::other)?;
     io::copy(&mut archive, &mut io::sink()).map(drop)
 }
 
 #[cfg(not(feature = "node"))]
-fn unpack(_: PipeReader, _: &Path) -> io::Result<()> {
+fn unpack(_: GuardedArchive, _: &Path) -> io::Result<()> {
     Err(io::Error::other("this is a client-only build: use the host's own shoal"))
 }
 
@@ -118,7 +129,7 @@ impl<'a> Holding<'a> {
         }
         let (staging, (reader, writer)) = (self.staging(), io::pipe().map_err(fail)?);
         marker::create_directory(&staging).map_err(fail)?;
-        let unpacking = spawn_blocking(move || unpack(reader, &staging));
+        let unpacking = spawn_blocking(move || unpack(GuardedArchive(reader), &staging));
         let output = Output::from(fs::File::from(OwnedFd::from(writer)));
         let exported =
             archive::export_to(client, volume, ("the copy", output), Some(source), false).await;

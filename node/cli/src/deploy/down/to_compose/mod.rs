@@ -31,6 +31,7 @@ use crate::deploy::environment::{create_volume, find_mountpoint, find_node, list
 use crate::deploy::original_states::OriginalStates;
 use crate::deploy::{ProjectFlags, Target, adopt, history, release};
 use crate::exit::{Code, Failure, Outcome};
+use crate::lease::confirm_blocking;
 use crate::operation::{self, Ending, Operation, Tracker};
 use crate::output::{note, print_line, print_wrapped};
 use crate::volumes::found::FoundVolumes;
@@ -166,7 +167,9 @@ impl Destination<'_> {
     async fn take_over(&self, plan: &Plan, after: u64, flags: &RemovalFlags) -> Outcome {
         let (client, stack) = (self.client, self.stack);
         create_volume(client, &self.returning_volume(), &json!({})).await?;
-        super::remove_services(client, stack, plan, after).await?;
+        // Afterwards, the note in the stack's record keeps other releases away.
+        let release = super::lock(client, stack, after).await?;
+        release.end_with(super::remove_services(client, stack, plan).await).await?;
         super::stop(client, stack, plan, Instant::now() + flags.timeout).await?;
         // A volume may have failed over since the first plan.
         let (current, returns) = self.plan().await?;
@@ -286,6 +289,7 @@ impl Destination<'_> {
         key: &str,
         mount: &ImageMount,
     ) -> Result<Option<PathBuf>, Failure> {
+        confirm_blocking().map_err(|error| holding.fail(&error))?;
         self.compose.run_on_host(&["create", "--no-recreate", "--", key])?;
         let containers = list_containers(self.client, "all=true").await?;
         let is_wanted = |container: &&ListedContainer| {
