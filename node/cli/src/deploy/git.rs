@@ -52,6 +52,12 @@ pub(super) async fn find_remote(directory: &Path) -> Option<(String, String)> {
     Some((url, git(directory, &["rev-parse", "--show-prefix"]).await.ok()?))
 }
 
+/// The first commit of the repository that has this directory, which all its clones share.
+pub(super) async fn find_root_commit(directory: &Path) -> Option<String> {
+    let roots = git(directory, &["rev-list", "--max-parents=0", "--first-parent", "HEAD"]).await;
+    roots.ok().filter(|root| !root.is_empty())
+}
+
 /// The commit that a directory has checked out, with a suffix if its files differ from it.
 pub(super) async fn describe_commit(directory: &Path) -> Option<String> {
     git(directory, &["describe", "--always", "--abbrev=12", "--exclude=*", "--dirty=+changes"])

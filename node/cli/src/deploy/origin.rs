@@ -85,6 +85,15 @@ async fn name_project(compose: &Compose<'_>) -> Vec<String> {
     let mut names =
         Vec::from_iter(remote.map(|(url, prefix)| name_repository(&url, &prefix, machine)));
     if compose.checkout_root().is_none() {
+        // Without a remote, the same history under the same path is the same project on any machine.
+        if names.is_empty()
+            && let Some(root) = git::find_root_commit(directory).await
+        {
+            names.push(format!(
+                "{} of the repository that begins with {root:.12}",
+                directory.display()
+            ));
+        }
         names.push(format!("{machine}:{}", directory.display()));
     }
     names
