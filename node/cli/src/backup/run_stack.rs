@@ -1,14 +1,22 @@
 //! The parts of `shoal backup run --stack` that tell whether the stack's backups are complete, and of one moment.
 
+use std::time::{Duration, Instant};
+
+use shoal_compose::data::{is_replicated, written_mounts};
 use shoal_model::io::backups::MISSING_SERIES_PREFIX;
-use shoal_wire::v1::{BackupSeries, UncoveredVolume};
+use shoal_model::spec::schema::SubmittedSpec;
+use shoal_wire::v1::{BackupSeries, UncoveredVolume, Volume};
 
 use super::schedule::CLUSTER_SERIES;
 use crate::client::Client;
+use crate::client::docker::Service;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
+use crate::stacks;
 
 const DUMP_SERIES_PREFIX: &str = "dump/";
+const WRITER_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Refuses an unknown stack, and lists its volumes without backups.
 pub(super) async fn check(client: &Client, stack: &str) -> Outcome {
@@ -18,6 +26,7 @@ pub(super) async fn check(client: &Client, stack: &str) -> Outcome {
             "stack {stack} has no services: see `shoal stack ls`"
         )));
     }
+    wait_for_writers(client, stack).await?;
     let volumes: Vec<UncoveredVolume> = match client.get_as("/shoal/v1/uncovered-volumes").await {
         Err(error) if error.is_not_found() => Vec::new(),
         response => response?,
@@ -28,6 +37,36 @@ pub(super) async fn check(client: &Client, stack: &str) -> Outcome {
         }
     }
     Ok(())
+}
+
+/// A volume has no series until its writer is recorded. That follows a moment after a running service has begun to replicate it, as
+/// at the end of an adoption.
+async fn wait_for_writers(client: &Client, stack: &str) -> Outcome {
+    let deadline = Instant::now() + WRITER_TIMEOUT;
+    loop {
+        let (services, _) = stacks::split_off(&client.services_with_counts().await?, stack);
+        let running = services.iter().filter(|service| service.counts.running_tasks > 0);
+        let volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
+        let Some(name) =
+            running.map(Service::fields).find_map(|spec| find_unlisted(&spec, &volumes))
+        else {
+            return Ok(());
+        };
+        if Instant::now() >= deadline {
+            return Err(Failure::failed(format!(
+                "volume {name} has no writer yet, so it cannot be backed up: see `shoal status`"
+            )));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// A volume that the service replicates, but that the cluster does not list. That of a template has another name.
+fn find_unlisted(spec: &SubmittedSpec, volumes: &[Volume]) -> Option<String> {
+    let mounts = written_mounts(spec).filter(|mount| mount.kind == "volume");
+    let mut names = mounts.map(|mount| &mount.source).filter(|name| !name.contains("{{"));
+    let is_listed = |name: &str| volumes.iter().any(|volume| volume.name == name);
+    names.find(|name| is_replicated(spec, name) && !is_listed(name)).cloned()
 }
 
 /// Returns a warning for each target that gets none of the stack's data, or gets it from several moments. `results` has the
@@ -92,6 +131,20 @@ mod tests {
         assert_eq!(judge(&["cluster", "volume/files,rows", "dump/db.1"]), (0, true));
         assert_eq!(judge(&["cluster", "dump/db.1"]), (0, true));
         assert_eq!(judge(&["cluster", "volume/files", "pinned/db"]), (1, true));
+    }
+
+    #[test]
+    fn only_a_replicated_volume_without_a_writer_is_awaited() {
+        let mount = |name| serde_json::json!({"Type": "volume", "Source": name, "Target": "/d"});
+        let spec = SubmittedSpec::of(&serde_json::json!({
+            "Labels": {"shoal.copies.rows": "1"},
+            "TaskTemplate": {"ContainerSpec": {"Mounts": [mount("cache"), mount("rows")]}},
+        }));
+        assert_eq!(find_unlisted(&spec, &[]).as_deref(), Some("rows"));
+        assert_eq!(
+            find_unlisted(&spec, &[Volume { name: "rows".into(), ..Volume::default() }]),
+            None
+        );
     }
 
     #[test]
