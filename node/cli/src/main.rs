@@ -57,6 +57,7 @@ mod nodes;
 mod notify;
 mod one_off;
 mod operation;
+mod other_copies;
 mod output;
 mod plan;
 mod plan_table;

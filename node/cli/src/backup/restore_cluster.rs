@@ -9,6 +9,8 @@
 
 mod plan;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use membership::time::Wall;
@@ -18,6 +20,7 @@ use shoal_backups::{Listing, Manifest, Repository, Target};
 use shoal_compose::data::pinned_host;
 use shoal_model::io::restore::RestorePlan;
 use shoal_model::rfc3339;
+use shoal_model::spec::schema::SubmittedSpec;
 use shoal_wire::v1::{CLUSTER_RESTORE, Volume};
 
 use self::plan::Import;
@@ -29,6 +32,7 @@ use crate::client::Client;
 use crate::client::docker::Service;
 use crate::exit::{Failure, Outcome};
 use crate::operation::{Ending, Operation, Tracker};
+use crate::other_copies::Reports;
 use crate::output::{note, print_line};
 use crate::volumes::way_back::Attempt;
 
@@ -112,10 +116,28 @@ async fn restore_volumes_and_resume(
     listing: &Listing,
     until: Wall,
 ) -> Outcome {
+    check_no_compose(client).await?;
     restore_volumes(client, repository, listing, until).await?;
     let (progress, _) = fetch_progress(client).await?;
     for service in progress.held {
         client.post(&format!("/shoal/v1/services/{service}/resume"), &Value::Null).await?;
+    }
+    Ok(())
+}
+
+/// Compose may have stood in for the lost cluster, and then has newer data than the backups.
+async fn check_no_compose(client: &Client) -> Outcome {
+    let (progress, _) = fetch_progress(client).await?;
+    let mut held = client.services().await?;
+    held.retain(|service| progress.starts_services && progress.held.contains(&service.id));
+    let specs = Vec::from_iter(held.iter().map(Service::fields));
+    for stack in BTreeSet::from_iter(specs.iter().filter_map(SubmittedSpec::stack)) {
+        let reports = Reports::read(client, stack).await?;
+        if let Some(names) = reports.name_compose_containers(|_, one| one.is_running) {
+            return Err(Failure::failed(format!(
+                "the services stay held, because `docker compose` runs project {stack}: {names}. Stop these containers, and run the command again"
+            )));
+        }
     }
     Ok(())
 }

@@ -10,6 +10,7 @@
 mod definition;
 mod omissions;
 mod plan;
+mod rivals;
 mod standby;
 #[cfg(test)]
 mod tests;
@@ -129,6 +130,7 @@ pub(super) async fn run(
     let latest_release = history::latest_number(&history::read(client, name).await?);
     let cluster = restore.read_cluster(&definition).await?;
     let plan = Plan::new(&request, definition, &listing, &cluster)?;
+    Box::pin(rivals::check(client, &request, &plan, &cluster)).await?;
     plan.describe(&request).iter().for_each(note);
     let until = plan.backups().last().unwrap_or(&snapshot.backup).taken;
     if plan.creates_services() && snapshot.backup.is_much_later_than(until) {
@@ -162,6 +164,8 @@ pub(super) async fn run(
     let tracker = Tracker::begin(client, operation).await?;
     let prepared = async {
         restore.wait_until_quiet(&plan, latest_release).await?;
+        // The question, the check of the backups and the jobs may have taken long.
+        Box::pin(rivals::check(client, &request, &plan, &cluster)).await?;
         restore.hold_existing(&cluster, hold.as_deref()).await
     };
     if let Err(failure) = prepared.await {

@@ -22,6 +22,7 @@ use crate::client::docker::Service;
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
 use crate::operation::{Ending, Operation, Tracker};
+use crate::other_copies::{Reports, check_no_writers};
 use crate::output::note;
 use crate::service::downtime::{OperationError, count_replicas, run_while_stopped, wait_for_jobs};
 use crate::volumes::archive::{restore_failure, upload};
@@ -96,11 +97,18 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
         Vec::from_iter(streams.iter().map(|(backup, index)| backup.streams[*index].name.as_str()));
     operation.earlier_copies = way_back::list_ids(client, &names).await;
     let tracker = Tracker::begin(client, operation).await?;
-    if flags.stop {
-        if let Err(failure) = wait_for_jobs(client, &services).await {
-            tracker.end(Ending::Unchanged).await;
-            return Err(failure);
+    let prepared = async {
+        if flags.stop {
+            wait_for_jobs(client, &services).await?;
         }
+        Reports::read(client, "").await?.check_majority()?;
+        check_no_writers(client, &names).await
+    };
+    if let Err(failure) = prepared.await {
+        tracker.end(Ending::Unchanged).await;
+        return Err(failure);
+    }
+    if flags.stop {
         for name in services.iter().filter(|name| !tracker.stopped().contains_key(*name)) {
             note(format!("{name} is a job or already has 0 replicas, and will not be started"));
         }

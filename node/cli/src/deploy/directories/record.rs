@@ -45,3 +45,12 @@ impl Record {
         self.config.replace(client, &serde_json::json!(self.entries).to_string()).await
     }
 }
+
+/// The name of each directory that the stack has had, with its volume.
+pub(in crate::deploy) async fn list_volumes(
+    client: &Client,
+    stack: &str,
+) -> Result<Vec<(String, String)>, Failure> {
+    let entries = Record::read(client, stack).await?.entries.into_iter();
+    Ok(entries.map(|(name, entry)| (name, entry.volume)).collect())
+}

@@ -4,24 +4,40 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use membership::feature::Feature;
+use shoal_compose::Directory;
 use shoal_wire::containers::{ListedContainer, Storage};
 use shoal_wire::v1::{HostVolumeUsage, Member, Volume};
 
 use super::Destination;
 use super::plan::{Facts, Place, Return, list_directories, list_volumes};
 use crate::client::docker::Service;
-use crate::deploy::directories::marker;
+use crate::deploy::directories::{marker, record};
 use crate::deploy::down::plan::{Fate, Ownership, Plan};
 use crate::deploy::down::returning::Returning;
 use crate::deploy::down::{make_plan, read_record};
 use crate::deploy::environment::list_containers;
 use crate::deploy::original_states::OriginalStates;
-use crate::deploy::refuse;
-use crate::exit::Failure;
+use crate::deploy::{history, refuse};
+use crate::exit::{Failure, Outcome};
+use crate::other_copies::Reports;
 use crate::volumes::removal::read_usage;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// The command has not changed anything yet.
+    Running,
+    /// It has removed the services, and their containers have stopped.
+    Removed,
+}
+
+/// Whether anything is left to stop or to delete. Otherwise this run only completes an earlier one, which needs no other host, and
+/// for which Compose may have created containers.
+pub(super) fn has_work(plan: &Plan, returns: &[Return]) -> bool {
+    !plan.services.is_empty() || returns.iter().any(|next| next.source.is_some())
+}
+
 impl Destination<'_> {
-    pub(super) async fn plan(&self) -> Result<(Plan, Vec<Return>), Failure> {
+    pub(super) async fn plan(&self, stage: Stage) -> Result<(Plan, Vec<Return>), Failure> {
         let client = self.client;
         let containers = list_containers(client, "all=true").await?;
         if containers.iter().any(|container| self.is_of_project(container))
@@ -32,7 +48,7 @@ impl Destination<'_> {
             ));
         }
         let replicated: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
-        let directories = list_directories(&self.model, &self.directory());
+        let directories = self.list_directories().await?;
         let mut moved = directories.clone();
         moved.retain(|directory| marker::is_marker(Path::new(&directory.path)));
         let mut returning = self.read_returning().await?;
@@ -42,6 +58,12 @@ impl Destination<'_> {
         returning.volumes.extend(names.filter(|name| of_file.contains(*name)).cloned());
         let (has_moved, fate) = (returning.has_moved, Fate::Returned(returning));
         let plan = make_plan(client, self.stack, BTreeSet::new(), fate).await?;
+        let reports = Reports::read(client, self.stack).await?;
+        // This comes first, because the remedies for the other obstacles would be wrong on a host that is cut off.
+        let is_replicated = |name: &String| replicated.iter().any(|volume| volume.name == *name);
+        if !has_moved || plan.ownership.list_all().iter().any(is_replicated) {
+            reports.check_majority()?;
+        }
         let facts = Facts {
             model: &self.model,
             here: &self.here,
@@ -57,10 +79,20 @@ impl Destination<'_> {
         let summary = "the stack cannot return to Compose yet";
         let returns = facts.decide().map_err(|obstacles| refuse(summary, &obstacles))?;
         let mut obstacles = Vec::new();
-        // Towards the end of an earlier run, Compose may have created containers.
-        if !plan.services.is_empty() || returns.iter().any(|next| next.source.is_some()) {
-            obstacles
-                .extend(containers.iter().filter_map(|one| self.describe_rival(one, &returns)));
+        if has_work(&plan, &returns) {
+            obstacles.extend(self.describe_remote_rivals(&reports));
+            for container in &containers {
+                // The command itself removes a container that an adoption has kept.
+                let is_kept = stage == Stage::Running
+                    && self.is_of_project(container)
+                    && self.can_be_saved(container).await?;
+                if !is_kept {
+                    obstacles.extend(self.describe_rival(container, &returns));
+                }
+            }
+            if stage == Stage::Running {
+                obstacles.extend(Box::pin(self.find_refusals(&plan, &returns, &containers)).await?);
+            }
         }
         for next in &returns {
             obstacles.extend(check_place(next));
@@ -70,6 +102,54 @@ impl Destination<'_> {
             obstacles.extend(check_absent_hosts(facts.hosts, &members, &self.here));
         }
         if obstacles.is_empty() { Ok((plan, returns)) } else { Err(refuse(summary, &obstacles)) }
+    }
+
+    /// Repeats the checks under the lock, because the question, the builds and the wait for that lock may have taken long.
+    pub(super) async fn check_unchanged(
+        &self,
+        plan: &Plan,
+        returns: &[Return],
+        after: u64,
+    ) -> Outcome {
+        let latest = history::latest_number(&history::read(self.client, self.stack).await?);
+        let (current, current_returns) = Box::pin(self.plan(Stage::Running)).await?;
+        let list_objects = |plan: &Plan, returns: &[Return]| {
+            let services = plan.services.iter().map(|service| service.id.clone());
+            let moved = returns.iter().filter(|next| next.source.is_some());
+            BTreeSet::from_iter(services.chain(moved.map(|next| next.volume.clone())))
+        };
+        if latest == after
+            && current.ownership == plan.ownership
+            && list_objects(&current, &current_returns) == list_objects(plan, returns)
+        {
+            return Ok(());
+        }
+        Err(Failure::failed(format!(
+            "stack {} has changed since the plan was made: run the command again. Nothing was changed",
+            self.stack
+        )))
+    }
+
+    /// Includes the directories of the services that have been pruned from the file.
+    async fn list_directories(&self) -> Result<Vec<Directory>, Failure> {
+        let mut directories = list_directories(&self.model, &self.directory());
+        for (name, volume) in record::list_volumes(self.client, self.stack).await? {
+            let path = self.compose.directory.join(name.strip_prefix("./").unwrap_or(&name));
+            let is_known =
+                |known: &Directory| known.volume == volume || Path::new(&known.path) == path;
+            if !directories.iter().any(is_known) {
+                directories.push(Directory { path: path.to_string_lossy().into(), name, volume });
+            }
+        }
+        Ok(directories)
+    }
+
+    fn describe_remote_rivals(&self, reports: &Reports) -> Option<String> {
+        let names = reports.name_compose_containers(|host, container| {
+            let is_of_file = !self.model["services"][&container.service].is_null();
+            host != self.here.id && container.is_running && is_of_file
+        })?;
+        Some(format!("Compose already runs the project: {names}. Stop these containers first"))
     }
 
     fn directory(&self) -> String {
@@ -87,11 +167,10 @@ impl Destination<'_> {
         }
     }
 
-    fn is_of_project(&self, container: &ListedContainer) -> bool {
+    pub(super) fn is_of_project(&self, container: &ListedContainer) -> bool {
         container.labels.compose_service().is_some_and(|own| own.project == self.stack)
     }
 
-    /// A container that an adoption has kept has lost its restart policy and its anonymous volumes, so Compose must not reuse it.
     fn describe_rival(&self, container: &ListedContainer, returns: &[Return]) -> Option<String> {
         let name = container.name();
         if self.is_of_project(container) {

@@ -1,11 +1,10 @@
-//! Checks that Compose will run the images that have written the data. The cluster pins its images, so the tags on this host may be
+//! Checks that Compose will run the images that have written the data, and has all that it needs. The cluster pins its images, so the tags on this host may be
 //! missing or outdated.
 
 use serde_json::{Value, json};
 use shoal_compose::service_name;
 
 use super::Destination;
-use super::plan::{Place, Return};
 use crate::client::url_encode;
 use crate::deploy::down::plan::Plan;
 use crate::deploy::images::{encode, familiar_image};
@@ -70,28 +69,31 @@ impl Destination<'_> {
         Ok(missing)
     }
 
-    /// Compose needs the images to create the containers that get anonymous volumes, and those that they depend on.
-    pub(super) async fn provide_images(
-        &self,
-        missing: &[MissingTag],
-        returns: &[Return],
-    ) -> Outcome {
+    /// Builds and pulls what `docker compose up` would, while the stack still runs.
+    pub(super) async fn provide_images(&self, missing: &[MissingTag], plan: &Plan) -> Outcome {
         for MissingTag { id, tag } in missing {
             let (repository, version) = tag.rsplit_once(':').unwrap_or((tag, "latest"));
             let query = format!("repo={}&tag={}", url_encode(repository), url_encode(version));
             self.client.post(&format!("/images/{id}/tag?{query}"), &json!({})).await?;
         }
-        if !returns.iter().any(|next| matches!(next.place, Place::Anonymous(..))) {
-            return Ok(());
-        }
-        for (key, service) in self.list_images().filter(|(_, own)| own["profiles"].is_null()) {
-            let image = text(&service["image"]);
+        let mut services = self.list_started(plan);
+        // One service may run the image that another one builds.
+        services.sort_by_key(|(_, service)| service["build"].is_null());
+        for (key, service) in services {
+            let default = format!("{}-{key}", self.stack);
+            let image = service["image"].as_str().unwrap_or(&default);
+            let is_forced = matches!(text(&service["pull_policy"]), "always" | "build");
+            if !is_forced && self.find_id(image).await?.is_some() {
+                continue;
+            }
+            let remedy =
+                format!("Build, pull or load {image} on this host first. Nothing was changed");
+            let action = if service["build"].is_null() { "pull" } else { "build" };
+            let provided = self.compose.run_on_host(&[action, "--", key]);
+            provided.map_err(|failure| failure.with_state(&remedy))?;
+            // Compose skips the pull of a service with `pull_policy: never`.
             if self.find_id(image).await?.is_none() {
-                self.compose.run_on_host(&["pull", "--", key]).map_err(|failure| {
-                    failure.with_state(format!(
-                        "Pull, load or tag {image} on this host first. Nothing was changed"
-                    ))
-                })?;
+                return Err(Failure::failed(format!("{key} has no image. {remedy}")));
             }
         }
         Ok(())

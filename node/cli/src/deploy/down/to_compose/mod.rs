@@ -6,8 +6,11 @@
 
 mod checks;
 mod holding;
+mod host;
 mod images;
+mod kept;
 mod plan;
+mod refusals;
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -19,6 +22,7 @@ use shoal_model::spec::files::AssetKind;
 use shoal_wire::containers::{ListedContainer, RETURNING_SUFFIX};
 use shoal_wire::v1::Member;
 
+use self::checks::{Stage, has_work};
 use self::holding::Holding;
 use self::plan::{Place, Return};
 use super::plan::{ImageMount, Plan, RECORD};
@@ -61,7 +65,7 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
     let destination = Destination { client, stack, compose, model, here };
     release::wait_until_free(client, stack, Instant::now() + flags.timeout).await?;
     let after = history::latest_number(&history::read(client, stack).await?);
-    let (plan, returns) = destination.plan().await?;
+    let (plan, returns) = Box::pin(destination.plan(Stage::Running)).await?;
     let operation = describe_operation(stack, &destination.here.name);
     if plan.services.is_empty()
         && returns.is_empty()
@@ -72,15 +76,25 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
         note(format!("stack {stack} has neither services nor volumes at {}", client.address()));
         return Ok(());
     }
+    let kept = if has_work(&plan, &returns) { destination.list_kept().await? } else { Vec::new() };
+    kept.iter().try_for_each(|container| print_wrapped("", &kept::describe(container)))?;
     destination.print(&plan, &returns)?;
     let tags = destination.compare_images(&plan).await?;
     if !flags.yes {
         let question = format!("\nReturn stack {stack} to Compose on {}?", destination.here.name);
         prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
     }
-    destination.provide_images(&tags, &returns).await?;
+    destination.provide_images(&tags, &plan).await?;
     let remedy = operation.remedy.clone();
     let tracker = Tracker::begin(client, operation).await?;
+    let prepared = async {
+        destination.check_unchanged(&plan, &returns, after).await?;
+        destination.retire(&kept).await
+    };
+    if let Err(failure) = Box::pin(prepared).await {
+        tracker.end(Ending::Unchanged).await;
+        return Err(failure);
+    }
     let outcome = Box::pin(destination.take_over(&plan, after, flags)).await;
     if outcome.is_err() {
         // For as long as no data has moved, the stack may be deployed again.
@@ -172,7 +186,7 @@ impl Destination<'_> {
         release.end_with(super::remove_services(client, stack, plan).await).await?;
         super::stop(client, stack, plan, Instant::now() + flags.timeout).await?;
         // A volume may have failed over since the first plan.
-        let (current, returns) = self.plan().await?;
+        let (current, returns) = Box::pin(self.plan(Stage::Removed)).await?;
         if !current.services.is_empty() {
             return Err(Failure::failed(format!("stack {stack} has been deployed again")));
         }

@@ -49,7 +49,7 @@ pub(super) struct Facts<'a> {
     pub(super) claims: &'a BTreeMap<String, String>,
 }
 
-fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+pub(super) fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()
 }
 
