@@ -1,4 +1,5 @@
-//! `shoal deploy --adopt` and `shoal down --to-compose` get a signal, a broken connection or a power cut at their requests.
+//! `shoal deploy --adopt` and `shoal down --to-compose` get a signal, a broken connection or a power cut at their requests, or are
+//! suspended there, superseded and resumed.
 //!
 //! After each fault, repeating the command must complete it. No acknowledged write may be lost, Compose and a task must never run
 //! together, and neither may start on empty or stale data.
@@ -8,6 +9,7 @@
 
 #![expect(clippy::print_stdout, reason = "the output shows which steps were covered")]
 
+mod obstacles;
 mod project;
 mod proxy;
 
@@ -38,6 +40,11 @@ fn both_commands_survive_a_broken_connection() -> Result<()> {
 #[test]
 fn both_commands_survive_a_power_cut() -> Result<()> {
     sweep(Fault::PowerCut)
+}
+
+#[test]
+fn both_commands_change_nothing_more_once_they_are_superseded() -> Result<()> {
+    sweep(Fault::Takeover)
 }
 
 fn sweep(fault: Fault) -> Result<()> {
@@ -89,7 +96,7 @@ fn list_cases(
     let steps = steps.filter(|(index, step)| {
         step.is_change()
             || step.is_export()
-            || fault != Fault::PowerCut
+            || matches!(fault, Fault::Signal | Fault::BrokenConnection)
                 && (step.earlier_changes > 0 || index % EARLY_READ_STRIDE == 0)
     });
     Ok(steps.map(|(_, step)| (command, step)).collect())
@@ -112,13 +119,15 @@ fn perform(
     };
     let mut transcript = format!("{title} ({}):\n{}", output.status, output.stdout);
     let mut finish = || {
-        if trace.interrupted.is_none() {
+        // After a takeover, the status is that of the second command.
+        let needs_repeat = trace.interrupted.is_some() && fault != Some(Fault::Takeover);
+        if !needs_repeat {
             ensure!(output.status.success(), "the command has failed");
         } else if fault == Some(Fault::PowerCut) {
             project.cut_power(command)?;
         }
         project.check_compose_is_safe()?;
-        if trace.interrupted.is_some() {
+        if needs_repeat {
             // Its exit code does not count, because it may find nothing left to do.
             let (repeat, _) = project.attempt(command, None)?;
             transcript = format!("{transcript}The repeat ({}):\n{}", repeat.status, repeat.stdout);

@@ -23,7 +23,7 @@ use shoal_model::spec::files::AssetKind;
 use shoal_secrets::secret_key::SecretKey;
 use shoal_secrets::vault::Vault;
 
-use crate::harness::{ALPHA, Cluster, TestNode};
+use crate::harness::{ALPHA, BETA, Cluster, TestNode};
 use crate::interruptions::signals;
 use crate::interruptions::stand_ins::serve_engine;
 use crate::run::{Output, Server, output, words};
@@ -334,6 +334,15 @@ async fn a_restore_that_has_lost_its_lease_imports_and_starts_nothing_more() {
         assert_eq!(shop.take_imports().done.len(), imported);
         assert_eq!(shop.list("shop"), "shop_db=0 shop_mail shop_seed shop_web=0");
     }
+}
+
+#[tokio::test]
+async fn a_host_that_reaches_no_majority_replaces_no_data() {
+    let shop = Fixture::start().await;
+    shop.server.cluster().join(BETA);
+    Fixture::check(shop.restore("shop --yes").await, 1, "`shoal node rm beta`");
+    assert!(shop.take_imports().done.is_empty());
+    assert_eq!(shop.list("shop"), "shop_db=1 shop_mail shop_seed shop_web=1");
 }
 
 #[tokio::test]

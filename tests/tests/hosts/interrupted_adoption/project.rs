@@ -15,6 +15,10 @@ const SERVICE: &str = "shop_web";
 const VOLUMES: [&str; 2] = ["shop_dir-data", "shop_named"];
 const COMPOSE_UP: &str =
     "if docker compose version; then docker compose up -d; else docker-compose up -d; fi";
+/// Waits until the background command is suspended, or has ended.
+const AWAIT_STOP: &str = "while grep -qs '^State:.[RSD]' /proc/$!/status; do sleep 0.1; done";
+/// Continues the background command, and ends with the status of the preceding one.
+const RESUME: &str = "status=$?; kill -CONT $!; wait; exit $status";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
@@ -89,14 +93,18 @@ impl Project {
         target: Option<(Fault, Step)>,
     ) -> Result<(Output, Trace)> {
         let host = self.bed.host(0);
+        let is_takeover = matches!(target, Some((Fault::Takeover, _)));
         let proxy = Proxy::start(self.bed.directory(), host.shoal_api().socket(), target)?;
-        let output = self.run(&format!(
-            "echo $$ >'{}' && DOCKER_HOST='unix://{}' exec '{}' {}",
-            proxy.pid_file.display(),
-            proxy.socket.display(),
-            host.shoal_up_argv()?[0],
-            command.arguments()
-        ))?;
+        let line = format!("'{}' {}", host.shoal_up_argv()?[0], command.arguments());
+        let (pid_file, socket) = (proxy.pid_file.display(), proxy.socket.display());
+        let first = format!("DOCKER_HOST='unix://{socket}' exec {line}");
+        let output = self.run(&if is_takeover {
+            let second =
+                format!("DOCKER_HOST='unix://{}' {line}", host.shoal_api().socket().display());
+            format!("{{ ({first}) & echo $! >'{pid_file}'; {AWAIT_STOP}; {second}; {RESUME}; }}")
+        } else {
+            format!("echo $$ >'{pid_file}' && {first}")
+        })?;
         Ok((output, proxy.stop()?))
     }
 

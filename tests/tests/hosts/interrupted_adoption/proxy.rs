@@ -28,6 +28,8 @@ pub(super) enum Fault {
     BrokenConnection,
     /// The proxy kills the command, and the test then cuts the power.
     PowerCut,
+    /// The proxy suspends the command. It is resumed after a second one has done all the work.
+    Takeover,
 }
 
 /// A request that can be recognised in another run. Its repetitions between two changes are the same step.
@@ -187,6 +189,7 @@ impl Proxy {
             Fault::Signal => kill(command, Signal::SIGINT)?,
             Fault::BrokenConnection => self.close(),
             Fault::PowerCut => kill(command, Signal::SIGKILL)?,
+            Fault::Takeover => kill(command, Signal::SIGSTOP)?,
         }
         Ok(())
     }

@@ -37,14 +37,14 @@ pub(super) fn respond(request: &str, earlier: &[Exchange]) -> Option<Vec<u8>> {
     }))
 }
 
-async fn start_database() -> Cores {
+pub(super) async fn start_database() -> Cores {
     let cores = Cores::start(&[]).await;
     let create = "service create -d --name db --constraint node.hostname!=gamma --mount source=pg,target=/d,volume-label=shoal.copies=1 x:1";
     cores.0.ok(&words(create)).await;
     cores
 }
 
-async fn run(cores: &Cores, line: &str, fault: Option<(usize, Fault)>) -> Run {
+pub(super) async fn run(cores: &Cores, line: &str, fault: Option<(usize, Fault)>) -> Run {
     let mut command = deploy::command_without_host(&cores.0, &Value::Null);
     command.args(words(line));
     Run::execute(command, cores.0.dir(), Upstream::Database(cores.0.socket.clone()), fault).await

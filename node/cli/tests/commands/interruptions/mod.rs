@@ -7,6 +7,7 @@ mod processes;
 mod proxy;
 pub(crate) mod signals;
 pub(crate) mod stand_ins;
+mod takeovers;
 
 use std::cell::Cell;
 use std::fs;
@@ -45,13 +46,19 @@ struct Row {
     line: &'static str,
 }
 
+const TABLE: &str = include_str!("commands.txt");
+
 fn rows() -> impl Iterator<Item = Row> {
-    let lines = include_str!("commands.txt").lines();
-    lines.filter(|line| !line.starts_with('#') && !line.starts_with("other")).filter_map(|line| {
+    TABLE.lines().filter_map(|line| {
         let (effect, rest) = line.split_once(' ')?;
         let (node, line) = rest.split_once(' ')?;
-        Some(Row { effect, node, line })
+        ["changes", "streams", "ssh"].contains(&effect).then_some(Row { effect, node, line })
     })
+}
+
+/// The rows of a kind that has no node.
+fn lines_of(kind: &'static str) -> impl Iterator<Item = &'static str> {
+    TABLE.lines().filter_map(move |line| line.strip_prefix(kind)?.strip_prefix(' '))
 }
 
 /// One run of a command.
@@ -110,6 +117,7 @@ thread_local! {
 enum Subject<'a> {
     Cores { setup: &'a [CoreCommand], line: &'a str },
     Recorded { node: &'a RealNode, line: &'a str, recording: Vec<Exchange> },
+    Database { line: &'a str },
 }
 
 impl Subject<'_> {
@@ -129,6 +137,9 @@ impl Subject<'_> {
                     UNCHANGED.set(Some(cores));
                 }
                 run
+            }
+            Self::Database { line } => {
+                conversion::run(&conversion::start_database().await, line, fault).await
             }
             Self::Recorded { node, line, recording } => {
                 let upstream = Upstream::Recording(recording.clone());
@@ -178,6 +189,9 @@ async fn inject_faults(row: &Row, subject: &Subject<'_>, baseline: &Run) -> Vec<
         return vec![format!("{line} fails without a fault: {}", baseline.describe())];
     }
     let (mut problems, mut has_noticed_a_cut) = (Vec::new(), false);
+    if takeovers::has_lock(baseline) != takeovers::is_listed(line) {
+        problems.push(format!("the table is wrong about the lock of {line}"));
+    }
     let requests = baseline.requests();
     for (index, Exchange { response, .. }) in baseline.exchanges.iter().enumerate() {
         // Two rounds of a polling loop are enough.
@@ -254,6 +268,7 @@ async fn the_commands_that_need_a_real_node_follow_the_same_rules() {
         let recording = baseline.exchanges.clone();
         let subject = Subject::Recorded { node: &node, line: &line, recording };
         problems.extend(inject_faults(&row, &subject, &baseline).await);
+        problems.extend(takeovers::supersede(row.line, &subject, &baseline).await);
     }
     assert!(problems.is_empty(), "{}", problems.join("\n\n"));
 }

@@ -10,7 +10,7 @@ use std::thread;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
-use super::{conversion, signals, stand_ins};
+use super::{conversion, signals, stand_ins, takeovers};
 
 /// The client opens a connection for each request.
 #[derive(Clone, Debug)]
@@ -35,6 +35,8 @@ pub(super) enum Fault {
     Signal(Signal),
     /// The connection ends after this many bytes of the response.
     Cut(usize),
+    /// The command is stopped and continued before the response. From then on, its lease is refused with this status.
+    Suspension(u16),
 }
 
 #[derive(Default)]
@@ -82,15 +84,23 @@ impl Proxy {
     ) {
         let mut exchanges = self.exchanges.lock().unwrap();
         let index = exchanges.len();
-        let mut limit = u64::MAX;
+        let (mut limit, mut refusal) = (u64::MAX, None);
         match fault {
             Some((at, Fault::Signal(signal))) if at == index => {
                 signals::deliver(*self.command.wait(), signal);
             }
             Some((at, Fault::Cut(bytes))) if at == index => limit = bytes as u64,
+            Some((at, Fault::Suspension(_))) if at == index => {
+                signals::deliver(*self.command.wait(), Signal::SIGSTOP);
+                signals::deliver(*self.command.wait(), Signal::SIGCONT);
+            }
+            Some((at, Fault::Suspension(status))) if at < index => {
+                refusal = takeovers::refuse(request, status);
+            }
             _ => {}
         }
         let canned = match upstream {
+            _ if refusal.is_some() => refusal,
             Upstream::Node(_) => stand_ins::respond(request, &exchanges),
             Upstream::Database(_) => conversion::respond(request, &exchanges),
             Upstream::Recording(recording) => Some(replay(recording, request, &exchanges)),
