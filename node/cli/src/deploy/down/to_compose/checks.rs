@@ -17,6 +17,7 @@ use crate::deploy::down::returning::Returning;
 use crate::deploy::down::{make_plan, read_record};
 use crate::deploy::environment::list_containers;
 use crate::deploy::original_states::OriginalStates;
+use crate::deploy::paths::RealPath;
 use crate::deploy::{history, refuse};
 use crate::exit::{Failure, Outcome};
 use crate::other_copies::Reports;
@@ -181,7 +182,7 @@ impl Destination<'_> {
         let uses = |next: &&Return| {
             container.mounts.iter().any(|mount| match (&mount.storage, &next.place) {
                 (Storage::Volume { name }, _) => *name == next.volume,
-                (Storage::Bind { source }, Place::Directory(own)) => own.contains(source),
+                (Storage::Bind { source }, Place::Directory(own)) => RealPath::of(&own.path).contains(source),
                 _ => false,
             })
         };
