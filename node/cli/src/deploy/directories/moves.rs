@@ -12,7 +12,7 @@ use serde_json::json;
 use shoal_compose::{DIRECTORY_LABEL, Directory};
 
 use super::marker::{self, aside, is_marker, is_set_aside, remove_if_present, rename};
-use super::space::{self, PlannedCopy};
+use super::space::{self, Original, PlannedCopy};
 use crate::client::Client;
 use crate::deploy::Project;
 use crate::deploy::environment::{create_volume, find_mountpoint};
@@ -172,7 +172,7 @@ impl Moves {
         let copied = self.0.iter().filter(|next| next.needs_copy);
         let copies = Vec::from_iter(copied.map(|next| PlannedCopy {
             name: &next.directory.name,
-            from: next.path(),
+            from: Original::Local(next.path()),
             to: &next.mountpoint,
         }));
         // After an interruption the application is down already, and only a failed copy would bring it back.

@@ -16,9 +16,15 @@ const MAX_RESERVE: u64 = 1 << 30;
 /// A directory that is about to be copied.
 pub(in crate::deploy) struct PlannedCopy<'a> {
     pub(in crate::deploy) name: &'a str,
-    pub(in crate::deploy) from: &'a Path,
+    pub(in crate::deploy) from: Original<'a>,
     /// An existing directory on the disk that gets the copy.
     pub(in crate::deploy) to: &'a Path,
+}
+
+pub(in crate::deploy) enum Original<'a> {
+    Local(&'a Path),
+    /// It is on another host, and has this many bytes.
+    Remote(u64),
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -52,7 +58,10 @@ fn find_shortage(copies: &[&PlannedCopy<'_>]) -> io::Result<Option<String>> {
     let block = disk.f_frsize.max(1);
     let mut needed = Space::default();
     for copy in copies {
-        measure(copy.from, block, &mut needed)?;
+        match copy.from {
+            Original::Local(path) => measure(path, block, &mut needed)?,
+            Original::Remote(bytes) => needed.bytes = needed.bytes.saturating_add(bytes),
+        }
     }
     // A file system without a fixed number of inodes reports none.
     let files = if disk.f_files == 0 { u64::MAX } else { disk.f_favail };

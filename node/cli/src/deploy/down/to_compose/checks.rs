@@ -102,6 +102,10 @@ impl Destination<'_> {
             let members: Vec<Member> = client.get_as("/shoal/v1/members").await?;
             obstacles.extend(check_absent_hosts(facts.hosts, &members, &self.here));
         }
+        // Once the services are gone, a copy that fails changes nothing, and an earlier run may have left its own.
+        if obstacles.is_empty() && stage == Stage::Running && !plan.services.is_empty() {
+            obstacles.extend(self.check_space(&returns, &replicated).await?);
+        }
         if obstacles.is_empty() { Ok((plan, returns)) } else { Err(refuse(summary, &obstacles)) }
     }
 
@@ -182,7 +186,9 @@ impl Destination<'_> {
         let uses = |next: &&Return| {
             container.mounts.iter().any(|mount| match (&mount.storage, &next.place) {
                 (Storage::Volume { name }, _) => *name == next.volume,
-                (Storage::Bind { source }, Place::Directory(own)) => RealPath::of(&own.path).contains(source),
+                (Storage::Bind { source }, Place::Directory(own)) => {
+                    RealPath::of(&own.path).contains(source)
+                }
                 _ => false,
             })
         };

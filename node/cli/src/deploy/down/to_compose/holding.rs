@@ -35,9 +35,9 @@ pub(super) fn has_files(directory: &Path) -> bool {
 }
 
 /// The data of a sized volume is on a file system of its own.
-fn is_ordinary(data: &Path) -> io::Result<bool> {
+pub(super) fn can_be_renamed(data: &Path, to: &Path) -> io::Result<bool> {
     let (own, parent) = (data.symlink_metadata()?, data.with_file_name("").metadata()?);
-    Ok(own.is_dir() && own.dev() == parent.dev())
+    Ok(own.is_dir() && own.dev() == parent.dev() && marker::can_rename(data, to)?)
 }
 
 /// Stops the unpacking once the command has lost its lock, because another one may be using the same directory.
@@ -117,10 +117,7 @@ impl<'a> Holding<'a> {
                 return marker::create_directory(&data).map(|()| None).map_err(fail);
             }
             // The node's export tells an empty volume from one that has lost its data.
-            if has_files(&data)
-                && is_ordinary(&data).map_err(fail)?
-                && marker::can_rename(&data, &self.path).map_err(fail)?
-            {
+            if has_files(&data) && can_be_renamed(&data, &self.path).map_err(fail)? {
                 // The node refuses to export data that is incomplete or being replaced.
                 let export = format!("/shoal/v1/volumes/{}/export", url_encode(volume));
                 drop(client.transfer(Method::GET, &export, Empty::new()).await?);

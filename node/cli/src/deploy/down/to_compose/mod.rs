@@ -5,6 +5,7 @@
 //! The stack's records are removed last, because they list the volumes.
 
 mod checks;
+mod copies;
 mod holding;
 mod host;
 mod images;
