@@ -3,11 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use shoal_wire::v1::{ComposeContainer, HostLeftovers};
+use membership::feature::Feature;
+use shoal_wire::v1::{ComposeContainer, HostLeftovers, Member};
 
 use crate::client::Client;
 use crate::escape;
 use crate::exit::{Failure, Outcome};
+use crate::output::note;
 use crate::volumes::removal::{ask_hosts, read_usage};
 
 /// The report of each member of the cluster.
@@ -47,6 +49,23 @@ impl Reports {
         }
         (!names.is_empty()).then(|| names.join(", "))
     }
+}
+
+/// Names the hosts on which Compose's containers cannot be found.
+pub(crate) async fn warn_of_unchecked_hosts(client: &Client) -> Outcome {
+    let mut members: Vec<Member> = client.get_as("/shoal/v1/members").await?;
+    members.retain(|member| {
+        let is_older =
+            member.protocol_version.is_some_and(|own| own < Feature::SafeDefaults.since());
+        member.state == "down" || member.state != "left" && is_older
+    });
+    if !members.is_empty() {
+        note(format!(
+            "warning: make sure that Compose does not run the project on these hosts, which are down or have an older shoal: {}",
+            Vec::from_iter(members.into_iter().map(|member| member.name)).join(", ")
+        ));
+    }
+    Ok(())
 }
 
 pub(crate) fn refuse(reason: &str) -> Failure {

@@ -53,7 +53,7 @@ use crate::output::{note, print_line};
 use crate::service::downtime::{OperationError, run_while_stopped, wait_for_jobs};
 use crate::volumes::removal::{ask_hosts, find_on_host, read_usage};
 use crate::volumes::way_back::{self, Attempt};
-use crate::{project_ports, prompt};
+use crate::{other_copies, project_ports, prompt};
 
 /// How long a restore waits for a release of its stack.
 const RELEASE_TIMEOUT: Duration = Duration::from_mins(10);
@@ -131,6 +131,7 @@ pub(super) async fn run(
     let cluster = restore.read_cluster(&definition).await?;
     let plan = Plan::new(&request, definition, &listing, &cluster)?;
     Box::pin(rivals::check(client, &request, &plan, &cluster)).await?;
+    other_copies::warn_of_unchecked_hosts(client).await?;
     plan.describe(&request).iter().for_each(note);
     let until = plan.backups().last().unwrap_or(&snapshot.backup).taken;
     if plan.creates_services() && snapshot.backup.is_much_later_than(until) {

@@ -266,8 +266,8 @@ async fn undo(
 ) -> Outcome {
     let services = client.services_of(stack).await?;
     for service in &services {
-        note(format!("removing {}", service.name()));
         client.remove_service(&service.id).await?;
+        note(format!("removed {}", service.name()));
     }
     // The cluster forgets a removed service's tasks at once, so only the engine knows when they have stopped.
     let (query, started) = (format!("all=true&{}", Filters::by_stack(stack)), Instant::now());

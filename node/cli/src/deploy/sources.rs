@@ -68,7 +68,7 @@ impl Record {
         };
         if !taken.files.iter().chain(&taken.env_files).all(is_usable) {
             return Err(Failure::failed(format!(
-                "stack {stack} was deployed with `{options}`, and not all of these files are in {}. Name the files with these options. Nothing was changed",
+                "stack {stack} was deployed with `{options}`, and not all of these files are in {}. Name the files with these options, or in COMPOSE_FILE and COMPOSE_ENV_FILES. Nothing was changed",
                 base.display()
             )));
         }
@@ -146,7 +146,15 @@ impl Sources {
 
 /// Selects the files of an adopted stack, for a command that has no options for them.
 pub(super) async fn recall(client: &Client, compose: &mut Compose<'_>, stack: &str) -> Outcome {
-    Record::read(client, stack).await?.1.select(compose, stack)
+    let (_, record) = Record::read(client, stack).await?;
+    record.select(compose, stack)?;
+    record.check_variables(compose, stack)
+}
+
+/// The options without which Compose would read another project than `compose` does.
+pub(super) fn describe_files(compose: &Compose<'_>) -> Option<String> {
+    let options = describe(&compose.named_files(), &std::env::current_dir().unwrap_or_default());
+    (!options.is_empty() && !compose.matches_default_files()).then_some(options)
 }
 
 /// Records how the project has been read, or removes the record if a plain command reads the same.
@@ -308,7 +316,7 @@ fn enable_profiles(compose: &mut Compose<'_>, is_wanted: impl Fn(&str) -> bool) 
 }
 
 /// Adds profiles until all needed services are enabled, each time the one that enables the fewest others.
-fn cover(
+pub(super) fn cover(
     services: &Value,
     mut profiles: Vec<String>,
     is_needed: impl Fn(&str) -> bool,

@@ -34,7 +34,7 @@ use crate::deploy::compose::{self, Compose};
 use crate::deploy::directories::marker;
 use crate::deploy::environment::{create_volume, find_mountpoint, find_node, list_containers};
 use crate::deploy::original_states::OriginalStates;
-use crate::deploy::{ProjectFlags, Target, adopt, history, release};
+use crate::deploy::{ProjectFlags, Target, adopt, history, release, sources};
 use crate::exit::{Code, Failure, Outcome};
 use crate::lease::confirm_blocking;
 use crate::operation::{self, Ending, Operation, Tracker};
@@ -54,14 +54,20 @@ struct Destination<'a> {
 
 pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> Outcome {
     let client = &target.client;
-    if !client.is_local() || !compose::is_in_project() {
-        return Err(Failure::usage(
+    let misplaced = || {
+        Failure::usage(
             "run this command on the host that Compose will use, in the project's directory. Nothing was changed",
-        ));
+        )
+    };
+    if !client.is_local() {
+        return Err(misplaced());
     }
     let project = ProjectFlags { project_name: Some(stack.to_owned()), ..ProjectFlags::default() };
     let mut compose = Compose::find(target, &project, None)?;
-    crate::deploy::sources::recall(client, &mut compose, stack).await?;
+    sources::recall(client, &mut compose, stack).await?;
+    if compose.selection.files.is_empty() && !compose::is_in_project() {
+        return Err(misplaced());
+    }
     let (model, here) = (compose.read_all_profiles()?, find_node(client).await?);
     let destination = Destination { client, stack, compose, model, here };
     release::wait_until_free(client, stack, Instant::now() + flags.timeout).await?;
@@ -86,7 +92,7 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
         prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
     }
     destination.provide_images(&tags, &plan).await?;
-    let remedy = operation.remedy.clone();
+    let (start, remedy) = (destination.describe_start(target, &plan)?, operation.remedy.clone());
     let tracker = Tracker::begin(client, operation).await?;
     let prepared = async {
         destination.check_unchanged(&plan, &returns, after).await?;
@@ -110,7 +116,7 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
         Code::Interrupted => Failure::not_converged(failure.message).after_change(&remedy),
         _ => failure.after_change(&remedy),
     })?;
-    note(format!("the data is in place on {}: run `docker compose up -d`", destination.here.name));
+    note(format!("the data is in place on {}: run {start}", destination.here.name));
     Ok(())
 }
 
@@ -145,6 +151,28 @@ impl Destination<'_> {
         }
         let warning = self.describe_hostnames(plan);
         warning.map_or(Ok(()), |warning| print_wrapped("warning: ", &warning))
+    }
+
+    /// The command that starts the project as the stack has run. Without its options, Compose would use other settings.
+    fn describe_start(&self, target: &Target, plan: &Plan) -> Result<String, Failure> {
+        let mut words = vec!["docker compose".to_owned()];
+        words.extend(sources::describe_files(&self.compose));
+        let flags = ProjectFlags::default();
+        let mut unnamed = Compose::find(target, &flags, None)?;
+        unnamed.select(self.compose.selection.clone())?;
+        if !unnamed.read_name().is_ok_and(|name| name == self.stack) {
+            words.push(format!("-p {}", self.stack));
+        }
+        let started = self.list_started(plan);
+        let is_started = |key: &str| started.iter().any(|(own, _)| *own == key);
+        let profiles = sources::cover(&self.model["services"], Vec::new(), is_started);
+        words.extend(profiles.iter().map(|profile| format!("--profile {profile}")));
+        let mut text = format!("`{} up -d`", words.join(" "));
+        let variables = self.compose.list_shell_variables().join(", ");
+        if !variables.is_empty() {
+            text += &format!(", with the same values of {variables}");
+        }
+        Ok(escape::line(&text))
     }
 
     /// Compose names each new container after its id.
