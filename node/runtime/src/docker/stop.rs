@@ -71,11 +71,14 @@ async fn stop_container(
     let mut log_delay = REMOVAL_DELAY;
     if is_running(&found) {
         shared.eager_checks.forget(&found.container);
-        grace = lifecycle::prepare_stop(shared, &found, grace).await;
-        if let Err(error) = shared_network::disconnect_provider(shared, &found.container).await {
-            tracing::warn!(container, %error, "cannot detach a network provider; killing it");
-            grace = Duration::ZERO;
-        }
+        // The stop hook of a provider may already remove its tunnel.
+        grace = match shared_network::disconnect_provider(shared, &found.container).await {
+            Ok(()) => lifecycle::prepare_stop(shared, &found, grace).await,
+            Err(error) => {
+                tracing::warn!(container, %error, "cannot detach a network provider; killing it");
+                Duration::ZERO
+            }
+        };
         match signal_and_wait(shared, container, grace).await {
             Ok(()) => {}
             Err(error) if error.is_missing() => retain = false,
