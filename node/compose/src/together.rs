@@ -14,12 +14,12 @@ use shoal_model::spec::schema::{Mount, SubmittedSpec};
 use shoal_model::spec::volumes::{COPIES, PER_HOST};
 use shoal_model::spec::{Mode, member_group, sharing};
 
-use crate::Service;
 use crate::data::{is_below, is_replicated, pin_constraint, pinned_host};
 use crate::directories::name_part;
 use crate::json::push;
 use crate::storage::has_several_replicas;
 use crate::translator::Translator;
+use crate::{Service, service_name};
 
 /// Where the empty volume is mounted.
 const TARGET: &str = "/.shoal-together";
@@ -37,13 +37,16 @@ pub(crate) struct Tie {
     name: String,
     /// The keys of the services, without global ones, which are on every host.
     users: BTreeSet<String>,
+    /// The file allows each host its own files, so it is not worth a pin, a restart or a refusal.
+    is_optional: bool,
 }
 
 impl Translator<'_> {
     fn tie(&self, reason: String, name: String, uses: impl Fn(&Service) -> bool) -> Tie {
         let users = self.stack.services.iter().filter(|service| uses(service));
         let users = users.filter(|service| !service.fields().mode.kind().is_global());
-        Tie { reason, name, users: users.map(|service| service.key.clone()).collect() }
+        let users = users.map(|service| service.key.clone()).collect();
+        Tie { reason, name, users, is_optional: false }
     }
 
     pub(crate) fn tie_by_volume(&self, volume: &str) -> Tie {
@@ -53,6 +56,10 @@ impl Translator<'_> {
 
     fn users_of<'s>(&'s self, tie: &'s Tie) -> impl Iterator<Item = &'s Service> {
         self.stack.services.iter().filter(|service| tie.users.contains(&service.key))
+    }
+
+    fn users_mut<'s>(&'s mut self, tie: &'s Tie) -> impl Iterator<Item = &'s mut Service> {
+        self.stack.services.iter_mut().filter(|service| tie.users.contains(&service.key))
     }
 
     /// Finds everything local that services share, apart from the volumes `to_replicate`.
@@ -83,31 +90,47 @@ impl Translator<'_> {
 
     fn tie_by_mount(&self, writer: &SubmittedSpec, mount: &Mount) -> Option<Tie> {
         let source = &mount.source;
-        let (tie, may_be_per_host) = match host_path(mount) {
-            Some(path) => {
-                let mut per_host = writer.label(PER_HOST).unwrap_or_default().split(',');
-                let is_per_host = per_host.any(|listed| listed == path);
-                if !is_per_host && !is_for_sockets(path) {
-                    return None;
-                }
-                (self.tie_by_path(path), is_per_host)
-            }
-            None if source.is_empty() || self.stack.shared_sources.contains(source) => return None,
-            None => {
-                let has_options = !mount.volume_options.driver_config.options.is_empty();
-                (self.tie_by_volume(source), !has_options)
-            }
+        if source.is_empty() || source.contains("{{") {
+            return None;
+        }
+        let Some(path) = host_path(mount) else {
+            // Without options, it has the label `shoal.copies: "0"`.
+            let is_optional = mount.volume_options.driver_config.options.is_empty();
+            let is_local = !self.stack.shared_sources.contains(source);
+            return is_local.then(|| Tie { is_optional, ..self.tie_by_volume(source) });
         };
-        // `per_host` and `shoal.copies: "0"` are also how a file lets services spread, each host with its own files.
-        let is_spread = self.users_of(&tie).any(|user| has_several_replicas(&user.fields()))
-            || self.find_conflict(&tie).is_some();
-        (!(source.contains("{{") || may_be_per_host && is_spread)).then_some(tie)
+        let mut per_host = writer.label(PER_HOST).unwrap_or_default().split(',');
+        let is_per_host = per_host.any(|listed| listed == path);
+        if !(is_per_host || is_for_sockets(path)) || self.is_written_on_every_host(path) {
+            return None;
+        }
+        let tie = self.tie_by_path(path);
+        // Services that are meant to spread expect the socket of an agent on each host.
+        Some(Tie { is_optional: is_per_host || self.is_spread(&tie), ..tie })
+    }
+
+    fn is_written_on_every_host(&self, path: &str) -> bool {
+        let writes = |mount: &Mount| {
+            !mount.read_only && host_path(mount).map(resolve_run) == Some(resolve_run(path))
+        };
+        let mut specs = self.stack.services.iter().map(Service::fields);
+        specs.any(|spec| spec.mode.kind().is_global() && spec.container().mounts.iter().any(writes))
+    }
+
+    fn is_spread(&self, tie: &Tie) -> bool {
+        self.users_of(tie).any(|user| has_several_replicas(&user.fields()))
+            || self.find_conflict(tie).is_some()
     }
 
     fn tie_by_path(&self, path: &str) -> Tie {
-        let is_inside = |other: &str| is_below(resolve_run(other), resolve_run(path));
+        let overlaps = |other: &str| {
+            let (own, theirs) = (resolve_run(path), resolve_run(other));
+            // A monitoring agent mounts all of `/` or `/run` without needing any one service.
+            let is_specific = is_for_sockets(other) || self.stack.shared_sources.contains(other);
+            is_below(theirs, own) || is_specific && is_below(own, theirs)
+        };
         let uses = |service: &Service| {
-            service.fields().container().mounts.iter().filter_map(host_path).any(is_inside)
+            service.fields().container().mounts.iter().filter_map(host_path).any(overlaps)
         };
         let name = format!("{}_{}", self.stack.name, name_part(path.trim_matches('/')));
         self.tie(format!("mount {path}"), name, uses)
@@ -127,9 +150,9 @@ impl Translator<'_> {
         let pinned = self
             .users_of(tie)
             .find_map(|user| Some((user.key.clone(), pin_constraint(&user.fields())?.to_owned())));
-        let Some((owner, constraint)) = pinned else { return false };
+        let (Some((owner, constraint)), false) = (pinned, tie.is_optional) else { return false };
         let mut has_changed = false;
-        for user in self.stack.services.iter_mut().filter(|user| tie.users.contains(&user.key)) {
+        for user in self.users_mut(tie) {
             if pin_constraint(&user.fields()).is_none() {
                 user.add_constraint(&constraint);
                 let reason = &tie.reason;
@@ -161,48 +184,100 @@ impl Translator<'_> {
 
     /// Must follow the decisions about volumes and pins, and the sorting of the services.
     pub(crate) fn keep_together(&mut self, ties: Vec<Tie>) {
-        for tie in merge(ties) {
-            if let Some(conflict) = self.find_conflict(&tie) {
-                let users = Vec::from_iter(tie.users).join(", ");
+        let (optional, required): (Vec<_>, Vec<_>) =
+            ties.into_iter().partition(|tie| tie.is_optional);
+        let required = merge(required);
+        for tie in &required {
+            if let Some(conflict) = self.find_conflict(tie) {
+                let users = Vec::from_iter(tie.users.iter().cloned()).join(", ");
                 self.refusals.push(format!(
                     "services: {users} must run on one host, because they {}, but {conflict}",
                     tie.reason
                 ));
-            } else if self.users_of(&tie).all(|user| pin_constraint(&user.fields()).is_none()) {
-                self.bind(&tie);
+            } else if self.count_pinned(tie) == 0 {
+                match self.find_anchor(tie, &BTreeSet::new()) {
+                    Some(anchor) => self.follow(tie, &anchor),
+                    None => self.mount_empty_volume(tie),
+                }
+            }
+        }
+        let bound = BTreeSet::from_iter(required.iter().flat_map(|tie| tie.users.iter().cloned()));
+        for tie in merge(optional) {
+            if !required.iter().any(|other| tie.users.is_subset(&other.users)) {
+                self.try_to_keep_together(&tie, &bound);
             }
         }
     }
 
-    fn bind(&mut self, tie: &Tie) {
+    /// The services `bound` have other services to stay with.
+    fn try_to_keep_together(&mut self, tie: &Tie, bound: &BTreeSet<String>) {
+        let (pinned, is_spread) = (self.count_pinned(tie), self.is_spread(tie));
+        if pinned == 0
+            && !is_spread
+            && let Some(anchor) = self.find_anchor(tie, bound)
+        {
+            self.follow(tie, &anchor);
+        } else if pinned < tie.users.len() {
+            let note = format!(
+                "may run on another host than the other services that {}, and then does not see their files",
+                tie.reason
+            );
+            self.users_mut(tie).for_each(|user| user.notes.push(note.clone()));
+        }
+    }
+
+    fn count_pinned(&self, tie: &Tie) -> usize {
+        self.users_of(tie).filter(|user| pin_constraint(&user.fields()).is_some()).count()
+    }
+
+    /// Returns the key of a user that all others can stay with. The services `bound` get no affinity.
+    fn find_anchor(&self, tie: &Tie, bound: &BTreeSet<String>) -> Option<String> {
         let replicated = self.replicated_volumes();
         let users = Vec::from_iter(self.users_of(tie));
+        // The anchor may be created only after a migration, which in turn waits for its dependencies.
+        let precedes_job = |service: &Service| {
+            let mut all = self.stack.services.iter();
+            all.any(|job| {
+                job.fields().mode.kind().is_job() && job.dependencies.contains(&service.key)
+            })
+        };
+        let stays_with = |anchor: &Service, other: &Service| {
+            let may_wait = !precedes_job(other) || other.dependencies.contains(&anchor.key);
+            let may_follow = may_wait && !bound.contains(&other.key);
+            (may_follow || has_any(other, &replicated)) && leads(anchor, other, &replicated)
+        };
         let anchor = users.iter().find(|anchor| {
-            users.iter().all(|other| other.key == anchor.key || leads(anchor, other, &replicated))
+            users.iter().all(|other| other.key == anchor.key || stays_with(anchor, other))
         });
-        let anchor = anchor.map(|anchor| (anchor.key.clone(), anchor.name.clone()));
-        let (labels, reason) = (self.labels(&Value::Null), &tie.reason);
-        for user in self.stack.services.iter_mut().filter(|user| tie.users.contains(&user.key)) {
-            match &anchor {
-                Some((key, _)) if *key == user.key || has_any(user, &replicated) => {}
-                Some((key, name)) => {
-                    // The full name also works for the job of `shoal run`, which is not in the stack.
-                    user.add_constraint(&format!("service.name=={name}"));
-                    user.notes.push(format!("runs on the host of {key}, because they {reason}"));
-                }
-                None => {
-                    let volume = format!("{}.together", tie.name);
-                    let options = json!({"NoCopy": true, "Labels": labels});
-                    let mount = json!({
-                        "Type": "volume", "Source": volume, "Target": TARGET, "ReadOnly": true, "VolumeOptions": options,
-                    });
-                    push(&mut user.container()["Mounts"], mount);
-                    user.set_label(&format!("{COPIES}.{volume}"), "1");
-                    user.notes.push(format!(
-                        "runs on one host with the other services that {reason}. The empty volume {volume} keeps them together"
-                    ));
-                }
+        anchor.map(|anchor| anchor.key.clone())
+    }
+
+    fn follow(&mut self, tie: &Tie, anchor: &str) {
+        let replicated = self.replicated_volumes();
+        // The full name also works for the job of `shoal run`, which is not in the stack.
+        let constraint = format!("service.name=={}", service_name(&self.stack.name, anchor));
+        for user in self.users_mut(tie) {
+            if user.key != anchor && !has_any(user, &replicated) {
+                user.add_constraint(&constraint);
+                user.notes
+                    .push(format!("runs on the host of {anchor}, because they {}", tie.reason));
             }
+        }
+    }
+
+    fn mount_empty_volume(&mut self, tie: &Tie) {
+        let volume = format!("{}.together", tie.name);
+        let options = json!({"NoCopy": true, "Labels": self.labels(&Value::Null)});
+        let mount = json!({
+            "Type": "volume", "Source": volume, "Target": TARGET, "ReadOnly": true, "VolumeOptions": options,
+        });
+        for user in self.users_mut(tie) {
+            push(&mut user.container()["Mounts"], mount.clone());
+            user.set_label(&format!("{COPIES}.{volume}"), "1");
+            user.notes.push(format!(
+                "runs on one host with the other services that {}. The empty volume {volume} keeps them together",
+                tie.reason
+            ));
         }
     }
 }

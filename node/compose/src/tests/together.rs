@@ -78,6 +78,32 @@ fn only_what_is_local_and_belongs_to_the_stack_keeps_services_together() {
 }
 
 #[test]
+fn files_that_may_differ_between_hosts_cause_no_pin_restart_or_refusal() {
+    let logs = "/srv/local/logs";
+    let pin = ("a/deploy", constrained("node.hostname==h1"));
+    for (project, expected) in [
+        (project([&[logs], &[logs, "one"]], &[pin]), "a: node.hostname==h1"),
+        (project([&[logs, "one"], &[logs, "two"]], &[]), ""),
+        (project([&["/run/agent"], &["/run/agent"]], &[("a/scale", json!(3))]), ""),
+    ] {
+        assert_placed(&project, expected);
+        let notes = translate(&project, &LAPTOP).unwrap().services[1].notes.join("\n");
+        assert!(notes.contains("may run on another host"), "{notes}");
+    }
+    let volumes = json!([bind("/run/agent", false)]);
+    let agent = ("c", json!({"image": "c", "volumes": volumes, "deploy": {"mode": "global"}}));
+    assert_placed(&project([&["/run/agent"], &["/run/agent"]], &[agent]), "");
+}
+
+#[test]
+fn the_reader_of_a_parent_directory_stays_with_the_writer_of_a_socket() {
+    for (parent, expected) in [("/run/app", B_FOLLOWS), ("/run", "")] {
+        let reader = ("b/volumes", json!([bind(parent, true)]));
+        assert_placed(&project([&["/run/app/php"], &[]], &[reader]), expected);
+    }
+}
+
+#[test]
 fn an_empty_volume_is_used_only_where_an_affinity_would_not_hold() {
     let plain: [&[&str]; 2] = [&["memory"], &["memory"]];
     let needs_a = ("b/depends_on/a", json!({"condition": "service_started"}));
