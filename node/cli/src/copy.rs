@@ -121,6 +121,11 @@ async fn upload(client: &Client, url: &str, source: &str, destination: &str) -> 
         (Some(parent), Some(name)) if is_directory || !destination.ends_with('/') => (parent, name),
         _ => return Err(Failure::failed(format!("the replica has no directory {destination}"))),
     };
+    let owner = if owners::is_incidental(Path::new(source)) {
+        find_owner(client, url, &Path::new("/").join(directory).join(name)).await?
+    } else {
+        None
+    };
     let scratch = scratch_directory();
     let unwritable = |error: io::Error| {
         Failure::failed(format!(
@@ -129,7 +134,7 @@ async fn upload(client: &Client, url: &str, source: &str, destination: &str) -> 
         ))
     };
     let archive = tempfile::tempfile_in(&scratch).map_err(unwritable)?;
-    let archive = pack(archive, Path::new(source), Path::new(name)).map_err(|error| {
+    let archive = pack(archive, Path::new(source), Path::new(name), owner).map_err(|error| {
         let is_full =
             matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
         if is_full { unwritable(error) } else { unreadable(error) }
@@ -151,6 +156,28 @@ async fn upload(client: &Client, url: &str, source: &str, destination: &str) -> 
     }
 }
 
+/// The owner of the replica's file at `path`, if there is one. The engine tells it only in an archive.
+async fn find_owner(
+    client: &Client,
+    url: &str,
+    path: &Path,
+) -> Result<Option<owners::Owner>, Failure> {
+    let url = format!("{url}{}", url_encode(&path.to_string_lossy()));
+    let mut body = match client.transfer(Method::GET, &url, Empty::<Bytes>::new()).await {
+        Ok(response) => response.into_body(),
+        Err(ClientError::Refused { .. }) => return Ok(None),
+        Err(error) => return Err(error.into()),
+    };
+    let broken = |reason| Failure::failed(format!("{reason}. Nothing was copied"));
+    let mut start = Vec::new();
+    while start.len() < CHUNK_BYTES
+        && let Some(data) = next_chunk(&mut body).await.map_err(broken)?
+    {
+        start.extend_from_slice(&data);
+    }
+    Ok(owners::of_first_file(&start))
+}
+
 /// `/tmp` is in memory on many systems, and an upload can be large.
 fn scratch_directory() -> PathBuf {
     let on_disk = Path::new("/var/tmp");
@@ -163,7 +190,12 @@ fn scratch_directory() -> PathBuf {
 }
 
 /// With an empty `name`, the archive has only the directory's content, so that the destination keeps its owner and mode.
-fn pack(archive: File, source: &Path, name: &Path) -> io::Result<File> {
+fn pack(
+    archive: File,
+    source: &Path,
+    name: &Path,
+    owner: Option<owners::Owner>,
+) -> io::Result<File> {
     let mut builder = tar::Builder::new(archive);
     builder.follow_symlinks(false);
     // The engine does not unpack GNU's sparse entries on all versions.
@@ -178,7 +210,7 @@ fn pack(archive: File, source: &Path, name: &Path) -> io::Result<File> {
             }
         }
         if !name.as_os_str().is_empty() {
-            owners::append(&mut builder, &path, &metadata, &name)?;
+            owners::append(&mut builder, &path, &metadata, &name, owner)?;
         }
     }
     let mut archive = builder.into_inner()?;
@@ -271,7 +303,7 @@ mod tests {
         }
         let copy = || {
             let archive =
-                pack(tempfile::tempfile().unwrap(), &path("new"), Path::new("data")).unwrap();
+                pack(tempfile::tempfile().unwrap(), &path("new"), Path::new("data"), None).unwrap();
             unpack(archive, root.path(), Some(OsStr::new("data")), &path("old"))
         };
         std::os::unix::fs::symlink(path("outside"), path("old/link")).unwrap();

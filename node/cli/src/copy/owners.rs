@@ -16,7 +16,7 @@ use crate::output::note;
 const ATTRIBUTE: &str = "user.shoal.owner";
 
 /// A user and a group.
-type Owner = (u32, u32);
+pub(super) type Owner = (u32, u32);
 
 #[derive(Serialize, Deserialize)]
 struct Recorded {
@@ -77,18 +77,38 @@ fn read_record(path: &Path, metadata: &Metadata) -> Option<Owner> {
     (local == owner_of(metadata)).then_some(replica)
 }
 
-/// Adds one entry to an archive, with its recorded owner or else its own.
+/// Whether a file belongs to this user only because the user has written it, as an editor does that replaces the file.
+pub(super) fn is_incidental(path: &Path) -> bool {
+    let Ok(path) = path.canonicalize() else { return false };
+    path.metadata().is_ok_and(|file| {
+        file.is_file()
+            && file.uid() == rustix::process::geteuid().as_raw()
+            && read_record(&path, &file).is_none()
+    })
+}
+
+/// The owner of the regular file with which an archive starts.
+pub(super) fn of_first_file(start: &[u8]) -> Option<Owner> {
+    let mut archive = tar::Archive::new(start);
+    let entry = archive.entries().ok()?.next()?.ok()?;
+    let header = entry.header();
+    let [uid, gid] = [header.uid(), header.gid()].map(|id| u32::try_from(id.ok()?).ok());
+    if header.entry_type().is_file() { uid.zip(gid) } else { None }
+}
+
+/// Adds one entry to an archive, with `owner`, or else its recorded owner, or else its own.
 pub(super) fn append(
     builder: &mut tar::Builder<File>,
     path: &Path,
     metadata: &Metadata,
     name: &Path,
+    owner: Option<Owner>,
 ) -> io::Result<()> {
     // The library refuses a socket.
     if metadata.is_symlink() || metadata.file_type().is_socket() {
         return builder.append_path_with_name(path, name);
     }
-    let (uid, gid) = read_record(path, metadata).unwrap_or(owner_of(metadata));
+    let (uid, gid) = owner.or_else(|| read_record(path, metadata)).unwrap_or(owner_of(metadata));
     let mut header = tar::Header::new_gnu();
     header.set_metadata(metadata);
     header.set_uid(uid.into());
@@ -111,7 +131,7 @@ mod tests {
 
     /// The owners and the permissions in an upload of `path`.
     fn upload(path: &Path) -> Vec<(u64, u64, u32)> {
-        let archive = pack(tempfile::tempfile().unwrap(), path, Path::new("data")).unwrap();
+        let archive = pack(tempfile::tempfile().unwrap(), path, Path::new("data"), None).unwrap();
         let mut archive = tar::Archive::new(archive);
         let headers = archive.entries().unwrap().map(|entry| entry.unwrap().header().clone());
         headers
