@@ -82,6 +82,8 @@ pub struct InspectedContainer {
     name: String,
     /// The id of its image.
     pub image: String,
+    #[serde(default)]
+    created: String,
     state: State,
     pub config: Config,
     pub host_config: HostConfig,
@@ -96,6 +98,10 @@ impl InspectedContainer {
 
     pub fn is_running(&self) -> bool {
         self.state.running
+    }
+
+    pub fn created(&self) -> Option<Wall> {
+        shoal_model::rfc3339::to_wall(&self.created)
     }
 
     pub fn started(&self) -> Option<Wall> {

@@ -189,7 +189,7 @@ fn each_mount_of_a_project_behind_a_link_shows_what_it_showed_under_compose() ->
     let engine = bed.host(0).engine().url();
     let compose = |arguments: &str| format!("export PWD DOCKER_HOST={engine}; compose {arguments}");
     run(&compose("up -d && compose exec -T library sh -c 'echo new >/settings.json'"), 0, "")?;
-    run(&compose("up -d --force-recreate library"), 0, "")?;
+    run(&compose("up -d --force-recreate library && chown 999 settings.json"), 0, "")?;
     run("shoal deploy -y --adopt", 1, "settings.json has been changed")?;
     run(
         "sed -i 's|:/settings.json|&:rw|' compose.yaml; shoal deploy -y --adopt",
@@ -202,7 +202,8 @@ fn each_mount_of_a_project_behind_a_link_shows_what_it_showed_under_compose() ->
     run(&format!("shoal exec fetcher {search} | grep -x 0"), 0, "")?;
     let copies =
         "shoal exec library chown 999:998 /media/diary && shoal cp library:/media/diary . &&
-        shoal cp diary fetcher:/inbox && shoal cp fetcher:/inbox/diary back && cmp diary back";
+        shoal cp diary fetcher:/inbox && shoal cp fetcher:/inbox/diary back && cmp diary back &&
+        echo edited >edit && shoal cp edit fetcher:/inbox/diary";
     run(copies, 0, "")?;
     run("shoal exec library stat -c %u:%g /media/inbox/diary", 0, "999:998")?;
 

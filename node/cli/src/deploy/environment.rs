@@ -203,8 +203,11 @@ impl Environment for LocalEnvironment<'_> {
     }
 
     fn is_marked_writable(&self, target: &str) -> bool {
-        let mut texts = self.compose.list_files().into_iter().flat_map(fs::read_to_string);
-        texts.any(|text| written_files::is_marked_writable(&text, target))
+        let mut files = self.compose.list_files();
+        files.extend(std::env::var_os("COMPOSE_FILE").iter().flat_map(std::env::split_paths));
+        files.push(self.compose.directory.join(".env"));
+        let texts = written_files::read_with_references(files);
+        texts.iter().any(|text| written_files::is_marked_writable(text, target))
     }
 
     fn unset_variables(&self) -> &[String] {
