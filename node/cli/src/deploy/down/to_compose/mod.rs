@@ -200,8 +200,11 @@ impl Destination<'_> {
     }
 
     async fn release_placeholders(&self) -> Outcome {
-        let path = format!("/volumes/{}", url_encode(&self.returning_volume()));
-        match self.client.delete(&path).await {
+        self.remove_if_present(&self.returning_volume()).await
+    }
+
+    async fn remove_if_present(&self, volume: &str) -> Outcome {
+        match self.client.delete(&format!("/volumes/{}", url_encode(volume))).await {
             Err(error) if !error.is_not_found() => Err(error.into()),
             _ => Ok(()),
         }
@@ -312,7 +315,8 @@ impl Destination<'_> {
             let usage = hosts.into_iter().find(|host| host.host == *here).and_then(|own| own.usage);
             match usage.as_ref().map(|usage| usage.volumes.get(volume)) {
                 Some(Some(copy)) if copy.is_marked && !copy.has_files => {
-                    client.delete(&format!("/volumes/{}", url_encode(volume))).await?;
+                    // The node may be deleting it at the same time.
+                    self.remove_if_present(volume).await?;
                 }
                 Some(copy) if copy.is_none_or(|copy| !copy.is_marked) => return Ok(()),
                 _ => {}
