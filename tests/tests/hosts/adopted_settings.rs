@@ -20,8 +20,12 @@ services:
     build: .
     environment: { KEY: "${KEY:-changeme}", SITE: "${SITE:-none}" }
     ports: ["8443:443", "8080:80"]
+    secrets: [token]
+    extra_hosts: ["db:192.0.2.1"]
   worker: { <<: *common, profiles: [jobs], ports: ["9229:9229"] }
   late: { <<: *common, profiles: [late] }
+secrets:
+  token: { environment: TOKEN }
 "#;
 const UP: &str = "-f compose.yaml -f prod.yaml --env-file prod.env --profile jobs up -d";
 const SETTINGS: &str = "shoal exec web sh -c 'echo $MODE $KEY $SITE $(cat /version)'";
@@ -39,24 +43,31 @@ fn the_files_profiles_variables_and_build_of_compose_are_kept() -> Result<()> {
         ("compose.yaml", COMPOSE),
         ("compose.override.yaml", "services: {web: {environment: {MODE: debug}}}"),
         ("prod.yaml", "services: {web: {environment: {MODE: live}}}"),
-        ("prod.env", "SITE=shop\n"),
+        ("prod.env", "SITE=shop\nTOKEN=example\n"),
         ("Dockerfile", "FROM shoal/busybox:1\nCOPY version /\n"),
         ("version", "v1"),
     ];
     create_project(&bed, &files)?;
     let run = |script: &str, code, text| run_in_project(&bed, bed.host(0), script, code, text);
     let engine = format!("export DOCKER_HOST={}", bed.host(0).engine().url());
-    run(&format!("{engine} KEY=hunter2; compose {UP} && echo v2 >version"), 0, "")?;
+    run(&format!("{engine} KEY=hunter2 TOKEN=hunter2; compose {UP} && echo v2 >version"), 0, "")?;
 
     run("shoal deploy -y --adopt >../log 2>&1; grep hunter2 ../log", 1, "")?;
     run("cat ../log", 0, "web: variable KEY would get another value")?;
-    let with_key = |arguments: &str| format!("export KEY=hunter2; shoal deploy -y {arguments}");
+    run("cat ../log", 0, "the secret at /run/secrets/token would get another value")?;
+    let with_key =
+        |arguments: &str| format!("export KEY=hunter2 TOKEN=hunter2; shoal deploy -y {arguments}");
     run(&with_key("--adopt -f compose.yaml"), 1, "Compose was started with")?;
     run(&with_key("--adopt --timeout 60s"), 0, "+ service shop_worker")?;
     run(SETTINGS, 0, "live hunter2 shop v1")?;
 
     run("shoal deploy -y", 1, "are not set here: KEY")?;
-    run("echo KEY=hunter2 >>prod.env; shoal deploy -y", 0, "1 to update")?;
+    run("echo KEY=hunter2 >>prod.env; shoal deploy -y", 1, "are not set here: TOKEN")?;
+    run(
+        "sed -i s/example/hunter2/ prod.env; export TOKEN=hunter2; shoal deploy -y",
+        0,
+        "1 to update",
+    )?;
     run(SETTINGS, 0, "live hunter2 shop v2")?;
 
     run(&format!("{engine}; compose --profile late up -d late"), 0, "")?;

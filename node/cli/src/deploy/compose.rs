@@ -124,7 +124,9 @@ impl<'a> Compose<'a> {
     pub(super) fn keep_mentioned(&self, mut names: Vec<String>) -> Vec<String> {
         if !names.is_empty() {
             let output = run(self.command().args(["config", "--no-interpolate"]));
-            let text = output.unwrap_or_default().0.replace("${", "$");
+            // A secret or a config names its variable without a dollar sign.
+            let text =
+                output.unwrap_or_default().0.replace("${", "$").replace("environment: ", "$");
             let is_in_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
             let used = text.split('$').filter_map(|rest| rest.split(|c| !is_in_name(c)).next());
             let used = BTreeSet::from_iter(used.skip(1));
@@ -138,8 +140,12 @@ impl<'a> Compose<'a> {
         let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
         let (mut names, project) = (self.keep_mentioned(names.collect()), OnceLock::new());
         names.retain(|name| {
-            render(self.command().env_remove(name))
-                != *project.get_or_init(|| render(&mut self.command()))
+            let project = project.get_or_init(|| render(&mut self.command()));
+            // The rendered project omits the values of secrets.
+            render(self.command().env_remove(name)) != *project
+                || self
+                    .read_from_env_files(name)
+                    .is_some_and(|value| Ok(value) != std::env::var(name))
         });
         names.sort();
         names
@@ -303,9 +309,27 @@ impl<'a> Compose<'a> {
 
     /// Compose omits the values of secrets from its output, so it gets a file that has only this variable.
     pub(super) fn read_variable(&self, name: &str) -> Result<String, Failure> {
+        self.resolve_variable(name, |_| {})
+    }
+
+    /// The value that a variable has if the shell does not set it.
+    pub(super) fn read_from_env_files(&self, name: &str) -> Option<String> {
+        self.resolve_variable(name, |command| _ = command.env_remove(name)).ok()
+    }
+
+    fn resolve_variable(
+        &self,
+        name: &str,
+        adjust: impl Fn(&mut Command),
+    ) -> Result<String, Failure> {
         let model = json!({"name": "variable", "services": {"only": {"image": "none", "user": format!("${{{name}:?set it in the environment or in .env}}")}}});
         let (_, file) = self.command_for(&model.to_string())?;
-        let (model, unset) = resolve_model(|| self.command_at(file.path())).map_err(|_| {
+        let command = || {
+            let mut command = self.command_at(file.path());
+            adjust(&mut command);
+            command
+        };
+        let (model, unset) = resolve_model(command).map_err(|_| {
             Failure::failed(format!(
                 "the variable {name} has no value. Set it in the environment or in .env"
             ))

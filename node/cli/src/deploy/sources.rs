@@ -35,6 +35,8 @@ struct Record {
     has_profiles: bool,
     /// The names of the variables whose values came from the shell.
     variables: Vec<String>,
+    /// Those of them that had another value in an environment file, which may be a placeholder.
+    overridden: Vec<String>,
 }
 
 impl Record {
@@ -82,12 +84,13 @@ impl Record {
         let mut missing = self.variables.clone();
         missing.retain(|name| std::env::var_os(name).is_none());
         let mut missing = compose.keep_mentioned(missing);
-        missing.retain(|name| compose.read_variable(name).is_err());
+        missing
+            .retain(|name| self.overridden.contains(name) || compose.read_variable(name).is_err());
         if missing.is_empty() {
             return Ok(());
         }
         Err(Failure::failed(format!(
-            "stack {stack} was deployed with variables from the shell that are not set here: {}. Set them, preferably in the project's environment file. To return to a default of the Compose file, deploy once with the variable set to that value. Nothing was changed",
+            "stack {stack} was deployed with variables from the shell that are not set here: {}. Set them in the shell. They are needed there until a deploy finds the same values in the project's files; a variable that the environment file lacks can also be added to that. Nothing was changed",
             escape::line(&missing.join(", "))
         )))
     }
@@ -121,8 +124,8 @@ impl Sources {
         }
         let stored = client.services_of(&name).await?;
         let containers = if adopts { list_started(client, &name).await? } else { Vec::new() };
-        if stored.is_empty() {
-            // An adoption that was undone has left it.
+        if adopts && stored.is_empty() {
+            // It is from an earlier adoption, and the containers may have been created since.
             record = Record::default();
             if let Some(newest) = containers.first() {
                 sources.difference = follow_labels(compose, &newest.container.config.labels)?;
@@ -165,6 +168,8 @@ pub(super) async fn remember(client: &Client, compose: &Compose<'_>, stack: &str
         variables: compose.list_shell_variables(),
         ..Record::default()
     };
+    record.overridden.clone_from(&record.variables);
+    record.overridden.retain(|name| compose.read_from_env_files(name).is_some());
     if !compose.matches_default_files() {
         record.files = relative_to(&base, &named.files);
         record.env_files = relative_to(&base, &named.env_files);

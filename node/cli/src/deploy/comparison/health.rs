@@ -38,7 +38,7 @@ pub(super) async fn find_failure(
         // The engine's next check may be many minutes away.
         "starting" => retry(client, container, &pair.container["Config"])
             .await?
-            .map(|code| format!("it is not healthy yet, and its check exits with {code}{output}")),
+            .map(|result| format!("it is not healthy yet, and its check {result}{output}")),
         _ => None,
     })
 }
@@ -50,12 +50,12 @@ fn last_output(health: &Value) -> Option<String> {
     (!line.is_empty()).then(|| line.chars().skip(skipped).collect())
 }
 
-/// Runs the check until it passes, or returns its last exit code. A check that is only slow has not failed.
+/// Runs the check until it passes, or says how it fails. A check that is still within its timeout has not failed.
 async fn retry(
     client: &Client,
     container: &InspectedContainer,
     config: &Value,
-) -> Result<Option<u8>, Failure> {
+) -> Result<Option<String>, Failure> {
     let (deadline, mut failure) = (Instant::now() + PATIENCE, None);
     let request = json!({"Cmd": command_of(config)});
     while Instant::now() < deadline {
@@ -68,7 +68,11 @@ async fn retry(
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    Ok(failure)
+    let timeout = Duration::from_nanos(config["Healthcheck"]["Timeout"].as_u64().unwrap_or(0));
+    Ok(match failure {
+        Some(code) => Some(format!("exits with {code}")),
+        None => (timeout <= PATIENCE).then(|| "times out".to_owned()),
+    })
 }
 
 fn command_of(config: &Value) -> Vec<&str> {

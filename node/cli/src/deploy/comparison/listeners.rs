@@ -14,6 +14,7 @@ use crate::exit::Outcome;
 
 /// A younger container may still be about to listen.
 const START_TIME: Duration = Duration::from_secs(20);
+const SLOW_START_TIME: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The kernel's number of the TCP state `LISTEN`.
 const LISTENING: &str = "0A";
@@ -27,29 +28,40 @@ pub(in crate::deploy) async fn skip_unused_ports(
     for service in &mut stack.services {
         let ports = service.awaited_ports();
         let old = containers.iter().find(|old| old.is_running() && belongs_to(old, service));
-        if let Some(old) = old
-            && !ports.is_empty()
-            && are_unused(&ports, old, &inspect_raw(client, old).await?).await
-        {
-            service.adopt_unused_ports();
+        let Some(old) = old else { continue };
+        if ports.is_empty() {
+            continue;
+        }
+        match find_use(&ports, old, &inspect_raw(client, old).await?).await {
+            Use::Likely => {}
+            Use::NotYet => service.remove_port_wait(),
+            Use::Never => service.adopt_unused_ports(),
         }
     }
     Ok(())
 }
 
-async fn are_unused(ports: &[u16], container: &InspectedContainer, inspected: &Value) -> bool {
-    let Some(started) = container.started() else { return false };
-    let settled = UNIX_EPOCH + Duration::from_millis(started.0) + START_TIME;
-    let settled = settled.min(SystemTime::now() + START_TIME);
-    while read_ports(container, inspected)
-        .is_some_and(|open| !ports.iter().any(|port| open.contains(port)))
+enum Use {
+    /// One of the ports is open, or the container cannot be examined.
+    Likely,
+    /// The container listens on nothing, but may be slow to start.
+    NotYet,
+    Never,
+}
+
+async fn find_use(ports: &[u16], container: &InspectedContainer, inspected: &Value) -> Use {
+    let Some(started) = container.started() else { return Use::Likely };
+    let started = SystemTime::now().min(UNIX_EPOCH + Duration::from_millis(started.0));
+    while let Some(open) = read_ports(container, inspected)
+        && !ports.iter().any(|port| open.contains(port))
     {
-        if SystemTime::now() >= settled {
-            return true;
+        let age = started.elapsed().unwrap_or_default();
+        if age >= START_TIME {
+            return if open.is_empty() && age < SLOW_START_TIME { Use::NotYet } else { Use::Never };
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    false
+    Use::Likely
 }
 
 /// Returns `None` if the container's process is not visible here, or its sockets cannot be told from the host's.

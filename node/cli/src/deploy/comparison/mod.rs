@@ -1,5 +1,6 @@
 //! Compares what runs under Compose with what an adoption would start, before anything is stopped.
 
+mod assets;
 mod health;
 pub(super) mod listeners;
 mod settings;
@@ -49,6 +50,7 @@ pub(super) async fn check(
             };
             found.extend(compare_image(service, container, image.is_some()));
             found.extend(pair.compare(|old, new| is_same_path(project, container, old, new)));
+            found.extend(assets::compare(client, container, &pair, &project.stack).await?);
             if is_left_stopped(old, container, &pair) {
                 found.push(format!("{} is stopped, and would be started", container.name()));
             }

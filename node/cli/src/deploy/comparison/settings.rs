@@ -3,9 +3,10 @@
 //! They end up in logs, so the values of variables, labels and commands are never shown.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use shoal_model::spec::files::AssetKind;
 
 use crate::json::{items, text};
 
@@ -59,6 +60,9 @@ impl Pair<'_> {
         let mut wanted = words(&check["test"]);
         if check["disable"] == true {
             wanted = vec!["NONE"];
+        } else if wanted.is_empty() && self.image.is_null() {
+            // The image has been deleted, and the container's check is the only trace of it.
+            return true;
         } else if wanted.is_empty() {
             wanted = words(&self.image["Healthcheck"]["Test"]);
         }
@@ -116,6 +120,22 @@ impl Pair<'_> {
         for (key, field) in [("cap_add", "CapAdd"), ("cap_drop", "CapDrop")] {
             all.push((key, capabilities(&host[field]), capabilities(&self.service[key])));
         }
+        for (key, field) in
+            [("dns", "Dns"), ("extra_hosts", "ExtraHosts"), ("group_add", "GroupAdd")]
+        {
+            // Compose writes a host as NAME=ADDRESS, and the engine as NAME:ADDRESS.
+            let spell = |item: &Value| text(item).replace('=', ":").replace(['[', ']'], "");
+            let [old, new] =
+                [&host[field], &self.service[key]].map(|list| join(items(list).map(spell)));
+            all.push((key, old, new));
+        }
+        all.push(("devices", devices(&host["Devices"]), devices(&self.service["devices"])));
+        if let Some(wanted) = self.service["networks"].as_object() {
+            let attached = self.container["NetworkSettings"]["Networks"].as_object();
+            let old = join(attached.into_iter().flat_map(|all| all.keys().cloned()));
+            let names = wanted.keys().map(|key| text(&self.project["networks"][key]["name"]));
+            all.push(("networks", old, join(names.map(str::to_owned))));
+        }
         let [old, new] = [&host["NetworkMode"], &self.service["network_mode"]].map(network_mode);
         all.push(("network_mode", old.to_owned(), new.to_owned()));
         if new != "host" {
@@ -138,14 +158,25 @@ impl Pair<'_> {
             }
             add(Path::new(text(&mount["target"])), source, mount["read_only"] == true);
         }
-        for (kind, directory) in [("secrets", "/run/secrets"), ("configs", "/")] {
-            for used in items(&self.service[kind]) {
-                let name = text(&used["source"]);
-                let target = Path::new(directory).join(used["target"].as_str().unwrap_or(name));
-                add(&target, text(&self.project[kind][name]["file"]), true);
-            }
+        for (_, target, definition) in self.assets() {
+            add(&target, text(&definition["file"]), true);
         }
         mounts
+    }
+
+    /// The kind, the path in the container and the definition of each of the service's secrets and configs.
+    pub(super) fn assets(&self) -> Vec<(AssetKind, PathBuf, &Value)> {
+        let mut assets = Vec::new();
+        for (kind, section, directory) in
+            [(AssetKind::Secret, "secrets", "/run/secrets"), (AssetKind::Config, "configs", "/")]
+        {
+            for used in items(&self.service[section]) {
+                let name = text(&used["source"]);
+                let target = Path::new(directory).join(used["target"].as_str().unwrap_or(name));
+                assets.push((kind, target, &self.project[section][name]));
+            }
+        }
+        assets
     }
 
     /// The container's writable mounts are left to the check for lost data.
@@ -214,6 +245,15 @@ fn join(all: impl Iterator<Item = String>) -> String {
 
 fn capabilities(list: &Value) -> String {
     join(items(list).map(|name| text(name).to_ascii_uppercase().replace("CAP_", "")))
+}
+
+/// The host's paths of the devices. The engine lists those with CDI names elsewhere.
+fn devices(list: &Value) -> String {
+    let paths = items(list).filter_map(|device| {
+        let spellings = [&device["PathOnHost"], &device["source"], device];
+        spellings.into_iter().find_map(Value::as_str)?.split(':').next()
+    });
+    join(paths.filter(|path| path.starts_with('/')).map(str::to_owned))
 }
 
 /// The engine has the name of the first network, or the id of a container, where the file has nothing or a service.
@@ -310,6 +350,8 @@ mod tests {
             (json!({"entrypoint": ["/init"]}), "its command would change"),
             (json!({"entrypoint": []}), "its entrypoint would change"),
             (json!({"healthcheck": {"disable": true}}), "its health check would change"),
+            (json!({"extra_hosts": ["db=192.0.2.1"]}), "extra_hosts: (none) -> db:192.0.2.1"),
+            (json!({"devices": [{"source": "/dev/dri"}]}), "devices: (none) -> /dev/dri"),
             (json!({"user": "0"}), "user: app -> 0"),
             (json!({"privileged": true}), "privileged: false -> true"),
             (json!({"network_mode": "host"}), "network_mode: (none) -> host"),
