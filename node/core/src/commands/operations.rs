@@ -109,13 +109,17 @@ fn check_no_overlap(
     use RestoreScope::{Stack, Volume};
     match (RestoreScope::of(operation), RestoreScope::of(&other.operation)) {
         (None, None) => Ok(()),
-        _ if !takeover::overlap(view, operation, &other.operation) => Ok(()),
-        (Some(Stack(_)), Some(Volume(_))) | (Some(Volume(_)), Some(Stack(_))) => {
+        // Compose would start on data that is only partly restored, also if the stack has no services any more.
+        (None, Some(_))
+            if operation.is_return_to_compose()
+                && view.concerns_stack(&other.operation, &operation.subject)
+                && view.is_suspending(other, wall) =>
+        {
             check_not_running(other, wall)?;
             Err(refuse_unfinished(&other.operation))
         }
-        // Compose would start on data that is only partly restored.
-        (None, Some(_)) if operation.is_return_to_compose() && view.is_suspending(other, wall) => {
+        _ if !takeover::overlap(view, operation, &other.operation) => Ok(()),
+        (Some(Stack(_)), Some(Volume(_))) | (Some(Volume(_)), Some(Stack(_))) => {
             check_not_running(other, wall)?;
             Err(refuse_unfinished(&other.operation))
         }

@@ -153,6 +153,8 @@ fn neither_a_removal_nor_a_return_to_compose_gets_around_a_failed_restore() {
     assert!(reply.contains("is unfinished"), "{reply}");
     let id = host.node.find_service("shop_db").unwrap().id;
     host.command(Command::RemoveService { id });
+    let reply = begin(&mut host, &operation(Operation::return_name("shop"), "shop", &[]));
+    assert!(reply.contains("is unfinished"), "{reply}");
     assert!(begin_release(&mut host, "shop", "/shop").contains("is unfinished"));
     assert_eq!(begin_release(&mut host, "sho", "/sho"), "done");
 }
