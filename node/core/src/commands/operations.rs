@@ -23,7 +23,7 @@ impl Drafter<'_> {
         let next = match change {
             OperationChange::Begin { run, operation } => {
                 let record = begin(view, stored, run, operation, wall)?;
-                writes = takeover::by_operation(view, &record.operation)?;
+                writes = takeover::by_operation(view, &record.operation, wall)?;
                 Some(record)
             }
             OperationChange::Renew { run, .. } => {

@@ -3,6 +3,7 @@
 //! A client may renew an expired lease, so that it outlasts a loss of its network. Once other work on the same data has begun, its
 //! plan is outdated, even if that work takes another kind of lock.
 
+use membership::time::Wall;
 use shoal_model::io::command::CommandError;
 use shoal_model::io::operations::{Operation, OperationRecord};
 use shoal_model::io::releases::{Release, ReleaseOutcome};
@@ -19,19 +20,25 @@ pub(super) fn overlap(view: &View, one: &Operation, other: &Operation) -> bool {
 }
 
 /// The writes for an operation that has been allowed to begin.
-pub(super) fn by_operation(view: &View, new: &Operation) -> Result<Vec<Write>, CommandError> {
+pub(super) fn by_operation(
+    view: &View,
+    new: &Operation,
+    wall: Wall,
+) -> Result<Vec<Write>, CommandError> {
     let is_restore = |operation: &Operation| RestoreScope::of(operation).is_some();
     let mut writes = revoke_operations(view, |old| {
         let has_same_subject = !new.subject.is_empty() && old.subject == new.subject;
         let is_excluded = (is_restore(new) || is_restore(old)) && overlap(view, new, old);
         old.name != new.name && (has_same_subject || is_excluded)
     })?;
-    if is_restore(new) {
-        for release in read_all_releases(view.registers()) {
-            if release.outcome.is_none() && view.concerns_stack(new, &release.stack) {
-                let abandoned = Release { outcome: Some(ReleaseOutcome::Abandoned), ..release };
-                writes.push(release_key(&abandoned.stack, abandoned.id).write(&abandoned)?);
-            }
+    for release in read_all_releases(view.registers()) {
+        let is_restored = is_restore(new) && view.concerns_stack(new, &release.stack);
+        // A removal that resumes would delete the volume, with what has been imported meanwhile.
+        let is_on_its_volume = new.subject.starts_with(&format!("{}_", release.stack));
+        let is_superseded = is_restored || is_on_its_volume && !release.is_running(wall);
+        if release.outcome.is_none() && is_superseded {
+            let abandoned = Release { outcome: Some(ReleaseOutcome::Abandoned), ..release };
+            writes.push(release_key(&abandoned.stack, abandoned.id).write(&abandoned)?);
         }
     }
     Ok(writes)

@@ -218,11 +218,14 @@ fn an_expired_lease_is_lost_once_work_has_begun_that_it_would_have_excluded() {
         assert_eq!(renew(&mut host, first) == "done", is_kept, "{first:?} {second:?}");
     }
 
-    let (mut host, restore) = (shop(), restore_of_stack(&[]));
-    begin_release(&mut host, "shop", "/shop");
-    host.advance(LEASE.0);
-    assert_eq!(begin(&mut host, &restore), "done");
-    assert_ne!(change_release(&mut host, "shop", ReleaseStep::Renew), "done");
+    let restore = restore_of_stack(&[]);
+    for second in [&restore, &operation("import:shop_old".into(), "shop_old", &[])] {
+        let mut host = shop();
+        begin_release(&mut host, "shop", "/shop");
+        host.advance(LEASE.0);
+        assert_eq!(begin(&mut host, second), "done");
+        assert_ne!(change_release(&mut host, "shop", ReleaseStep::Renew), "done", "{second:?}");
+    }
 
     let mut host = shop();
     begin(&mut host, &restore);
