@@ -66,12 +66,12 @@ fn devices_and_privileges_require_operator_opt_in() -> Result<()> {
     }
     ensure!(exec("none", "mount -t tmpfs none /tmp").is_err(), "an unprivileged service can mount");
 
-    // The other node rejects the task with a reason and creates no container.
+    // The other node is not eligible, and creates no container.
     for (name, label) in [("d", "shoal.devices=/dev/fuse"), ("p", "shoal.privileged=true")] {
         create(name, label, "node.hostname==h0")?;
-        wait_for("the task to be rejected", secs(60), || {
+        wait_for("the task to be pending", secs(60), || {
             let tasks = tasks(&bed, name)?;
-            require(tasks.contains("Rejected") && tasks.contains("--allow-privileged"), tasks)
+            require(tasks.contains("allow_privileged is missing"), tasks)
         })?;
         ensure!(bed.containers(0, name)?.is_empty(), "a container was created");
     }

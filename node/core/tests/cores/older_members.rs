@@ -174,18 +174,19 @@ fn durations_that_older_members_cannot_parse_wait_for_the_last_upgrade() {
 }
 
 #[test]
-fn devices_other_than_paths_wait_for_the_last_upgrade() {
+fn devices_wait_for_the_last_upgrade() {
     let create = |devices: &str| {
         let container = json!({ "Image": "x", "Labels": { "shoal.devices": devices } });
         let spec = json!({ "Name": "ml", "TaskTemplate": { "ContainerSpec": container } });
         Command::CreateService { spec, auth: None }
     };
-    for devices in ["nvidia.com/gpu=0", "count=1 capability=gpu", "runtime=runsc", "pid=host"] {
+    for devices in
+        ["/dev/kvm", "nvidia.com/gpu=0", "count=1 capability=gpu", "runtime=runsc", "pid=host"]
+    {
         let reason = refusal(20, create(devices)).unwrap_or_default();
         assert!(reason.contains("upgrade host-1"), "{devices}: {reason}");
         assert_eq!(refusal(21, create(devices)), None);
     }
-    assert_eq!(refusal(20, create("/dev/kvm")), None);
 }
 
 #[test]

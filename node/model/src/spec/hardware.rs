@@ -121,8 +121,8 @@ impl Hardware {
         *self != Self::default()
     }
 
-    /// The constraints that select the hosts which can grant the request. Paths and the privileged mode cause none, because
-    /// hosts do not list their device files, and older members do not report their permission.
+    /// The constraints that select the hosts which can grant the request. A path needs only the permission, because hosts do
+    /// not list their device files.
     pub fn constraints(&self) -> Vec<Constraint> {
         let mut names = Vec::new();
         for request in &self.requests {
@@ -133,7 +133,7 @@ impl Hardware {
             }
         }
         names.extend(self.runtime.as_deref().map(runtime_name));
-        if !names.is_empty() || self.joins_host_processes {
+        if self.is_requested() {
             names.push(PERMISSION.to_owned());
         }
         names.iter().map(|name| Constraint::hardware(name)).collect()
@@ -241,9 +241,10 @@ mod tests {
     }
 
     #[test]
-    fn all_but_paths_need_a_host_that_has_them() {
+    fn a_request_needs_a_host_that_can_grant_it() {
         for (entries, expected) in [
-            ("/dev/kvm", ""),
+            ("", ""),
+            ("/dev/kvm", "allow_privileged"),
             ("pid=host", "allow_privileged"),
             ("runtime=runsc", "runtime=runsc allow_privileged"),
             ("count=all capability=gpu", "gpu allow_privileged"),
