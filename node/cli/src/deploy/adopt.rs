@@ -11,7 +11,6 @@ use shoal_compose::Stack;
 use shoal_release::Verdict;
 use shoal_wire::containers::{InspectedContainer, ListedContainer, RestartPolicy};
 
-use super::Project;
 use super::apply::{self, Options};
 use super::builds::Builds;
 use super::directories::moves::Moves;
@@ -21,6 +20,8 @@ use super::old_project::{OldProject, describe_own_files, is_pinned};
 use super::original_states::OriginalStates;
 use super::plan::{Cluster, Plan, Purpose};
 use super::release::{Release, describe_failure};
+use super::successors::find_obstacle;
+use super::{Project, refuse};
 use crate::client::{Client, ClientError, Filters, Refusal, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
@@ -81,7 +82,9 @@ fn way_back(old: &OldProject, stack: &Stack) -> String {
 
 async fn roll_out(client: &Client, plan: &Plan, options: &Options, release: &Release) -> Outcome {
     match apply::run(client, plan, options, Some(release), &Builds::default()).await? {
-        Finished { verdict: Verdict::Failed(failure), code } => {
+        Finished { verdict: Verdict::Failed(mut failure), code } => {
+            // The adoption says itself what becomes of these services.
+            failure.updated.clear();
             Err(Failure::new(code, describe_failure(&failure)))
         }
         _ => Ok(()),
@@ -108,6 +111,20 @@ pub(super) async fn abandon(client: &Client, Plan { stack, cluster, .. }: &Plan)
     Ok(())
 }
 
+/// Refuses a service that could not start, such as one with a device on a node that allows none.
+fn check_placement(plan: &Plan, host: &str) -> Outcome {
+    let obstacles = Vec::from_iter(plan.changed().filter_map(|(service, change)| {
+        find_obstacle(service, change).map(|obstacle| format!("{}: {obstacle}", service.name))
+    }));
+    if obstacles.is_empty() {
+        return Ok(());
+    }
+    let summary = format!(
+        "these services could not start. Those with data must suit {host}. For devices and privileges, set `allow_privileged = true` in shoal's configuration there, and restart shoal"
+    );
+    Err(refuse(&summary, &obstacles))
+}
+
 /// The first stage: stops the containers and starts the stack on their host, or returns to the containers.
 async fn switch(
     client: &Client,
@@ -132,6 +149,7 @@ async fn switch(
         directories.extend(project.stack.mounted_directories().into_iter().cloned());
         let moves = Moves::prepare(client, &directories).await?;
         let plan = Plan::new(client, held, project.cluster.clone(), Purpose::Deploy).await?;
+        check_placement(&plan, &old.host.name)?;
         let mut original = old.original.clone();
         original.created.extend(paths_of_new_objects(&plan));
         let plan = apply::prepare(client, plan).await?;

@@ -45,7 +45,7 @@ pub(super) async fn check(client: &Client, plan: &Plan) -> Outcome {
 }
 
 /// Why no replica of the service's new version is placed. `None` if one is, or if it has none.
-fn find_obstacle(service: &Service, change: &ServiceChange) -> Option<String> {
+pub(super) fn find_obstacle(service: &Service, change: &ServiceChange) -> Option<String> {
     let placed = change.starts.len() + change.restarts.len();
     if placed > 0 || !change.starts_tasks {
         return None;
