@@ -114,6 +114,8 @@ impl Sources {
     ) -> Result<(Self, Value), Failure> {
         let (first, given) = (compose.load(), compose.selection.clone());
         let mut name = first.as_ref().ok().map(|model| text(&model["name"]).to_owned());
+        // The default files may be missing, or unusable on their own.
+        name = name.or(compose.given_name().map(str::to_owned));
         if name.is_none() && adopts {
             name = find_project_here(client, compose).await?;
         }
@@ -217,14 +219,11 @@ async fn list_started(client: &Client, project: &str) -> Result<Vec<Started>, Fa
     Ok(started)
 }
 
-/// Names the only project that Compose has started in this directory. Its default files may be missing, or unusable on their own.
+/// Names the only project that Compose has started in this directory.
 async fn find_project_here(
     client: &Client,
     compose: &Compose<'_>,
 ) -> Result<Option<String>, Failure> {
-    if let Some(name) = compose.given_name() {
-        return Ok(Some(name.to_owned()));
-    }
     let mut names = BTreeSet::new();
     for listed in list_containers(client, "all=true").await? {
         let directory = listed.labels.get(WORKING_DIRECTORY_LABEL);
