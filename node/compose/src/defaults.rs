@@ -29,14 +29,8 @@ const UNUSED_PORTS: &str = "is ready as soon as it runs, because it did not list
 /// Must follow the decisions about the service's volumes.
 pub(crate) fn apply(source: &Value, service: &mut Service) {
     let fields = service.fields();
-    // The image may have a health check, even if the file has none.
-    let may_be_checked = fields.container().healthcheck.is_none() || has_health_check(&fields);
-    // A version that never becomes healthy has to fail for its update to roll back.
-    let rolls_back = service.spec[UPDATE]["FailureAction"] == "rollback";
-    if may_be_checked && fields.task_template.has_writable_mounts() && !rolls_back {
-        let note = "keeps running until its health check passes for the first time";
-        let note = has_health_check(&fields).then(|| note.to_owned());
-        service.add_field(CONTAINER_LABELS, slow_start::LABEL, json!("true"), note);
+    if fields.task_template.has_writable_mounts() {
+        service.allow_slow_start();
     }
     if fields.mode.kind().is_job() {
         return;
@@ -162,6 +156,29 @@ fn wait_for_port(service: &mut Service, first: u64, others: &[u64]) {
 }
 
 impl Service {
+    /// Keeps a task running until its health check has passed once, as Compose does. Returns whether that is new.
+    pub fn allow_slow_start(&mut self) -> bool {
+        let fields = self.fields();
+        // The image may have a health check, even if the file has none.
+        let may_be_checked = fields.container().healthcheck.is_none() || has_health_check(&fields);
+        // A version that never becomes healthy has to fail for its update to roll back.
+        let rolls_back = self.spec[UPDATE]["FailureAction"] == "rollback";
+        if !may_be_checked || rolls_back || self.has_added(CONTAINER_LABELS, slow_start::LABEL) {
+            return false;
+        }
+        let note = "keeps running until its health check passes for the first time";
+        let note = has_health_check(&fields).then(|| note.to_owned());
+        self.add_field(CONTAINER_LABELS, slow_start::LABEL, json!("true"), note);
+        true
+    }
+
+    /// An adopted version has worked under Compose, so it keeps its slow start even without data. A new version has to fail quickly.
+    pub(crate) fn with_adopted_slow_start(&self, stored: &Value) -> Option<Self> {
+        SubmittedSpec::of(stored).container().labels.get(slow_start::LABEL)?;
+        let mut adopted = self.clone();
+        adopted.allow_slow_start().then_some(adopted)
+    }
+
     /// The ports of which one must accept connections, because the file has no check.
     pub fn awaited_ports(&self) -> Vec<u16> {
         if !self.has_added(CONTAINER_LABELS, STARTUP) {

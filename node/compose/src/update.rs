@@ -108,6 +108,13 @@ impl Service {
     /// Takes over the parts of the stored spec that the file does not decide, so that they cause no restart and no drift. The
     /// additions that it lacks are left out unless its tasks are replaced anyway.
     pub fn align_with(&mut self, stored: &Value, must_rerun: bool) {
+        if let Some(mut adopted) = self.with_adopted_slow_start(stored) {
+            adopted.align_with(stored, must_rerun);
+            if adopted.keeps_tasks_of(stored) {
+                *self = adopted;
+                return;
+            }
+        }
         self.keep_unused_ports(stored);
         defaults::keep_order(self, stored);
         self.keep_adopted_hostname(stored);

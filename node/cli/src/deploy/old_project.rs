@@ -169,6 +169,11 @@ impl OldProject {
             self.keep_images(client, stack).await?;
         }
         self.keep_hostnames(stack);
+        for service in &mut stack.services {
+            if self.containers.iter().any(|old| belongs_to(old, service)) {
+                service.allow_slow_start();
+            }
+        }
         listeners::skip_unused_ports(client, &self.containers, stack).await
     }
 

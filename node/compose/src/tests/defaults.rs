@@ -247,3 +247,13 @@ fn ports_that_an_adopted_container_did_not_use_are_not_awaited_until_they_change
         assert_eq!(updated.awaited_ports(), awaited);
     }
 }
+
+#[test]
+fn an_adopted_version_may_start_slowly_without_data_and_its_successor_may_not() {
+    let mut adopted = publishing("web:1", &[80]);
+    assert!(adopted.allow_slow_start());
+    let stored = store(adopted.spec);
+    assert!(is_equivalent(&deploy(publishing("web:1", &[80]), &stored), &stored));
+    let updated = deploy(publishing("web:2", &[80]), &stored);
+    assert!(updated["TaskTemplate"]["ContainerSpec"]["Labels"][slow_start::LABEL].is_null());
+}
