@@ -52,6 +52,7 @@ impl Pair<'_> {
             }
         }
         differences.extend(self.compare_mounts(is_same_path));
+        differences.extend(self.compare_subpaths());
         differences
     }
 
@@ -177,6 +178,19 @@ impl Pair<'_> {
             }
         }
         assets
+    }
+
+    /// Engines before Docker 26 ignore a `subpath`, and mount the whole volume.
+    fn compare_subpaths(&self) -> impl Iterator<Item = String> {
+        let volumes = items(&self.service["volumes"]).filter(|mount| mount["type"] == "volume");
+        volumes.filter_map(|mount| {
+            let target = text(&mount["target"]);
+            let mut mounts = items(&self.container["HostConfig"]["Mounts"]);
+            let old = mounts.find(|old| Path::new(text(&old["Target"])) == Path::new(target));
+            let old = old.map_or("", |old| text(&old["VolumeOptions"]["Subpath"]));
+            let new = text(&mount["volume"]["subpath"]);
+            (old != new).then(|| format!("the part of the volume at {target}: /{old} -> /{new}"))
+        })
     }
 
     /// The container's writable mounts are left to the check for lost data.
@@ -334,6 +348,13 @@ mod tests {
         for same in [json!({}), json!({"command": ["serve"], "user": "app", "read_only": false})] {
             assert_eq!(compare(&same), [""; 0]);
         }
+    }
+
+    #[test]
+    fn a_subpath_that_the_engine_has_ignored_is_a_difference() {
+        let part = json!([{"type": "volume", "target": "/cache", "volume": {"subpath": "www"}}]);
+        let expected = "the part of the volume at /cache: / -> /www".to_owned();
+        assert!(compare(&json!({ "volumes": part })).contains(&expected));
     }
 
     #[test]
