@@ -90,6 +90,12 @@ pub fn tool<const N: usize>(argv: [&str; N]) -> Result<String> {
     tool_with_input(&argv, b"")
 }
 
+/// Like [`tool`], for work that takes many seconds of CPU time, which parallel tests compete for.
+pub fn slow_tool<const N: usize>(argv: [&str; N]) -> Result<String> {
+    let (program, arguments) = argv.split_first().context("an empty command line")?;
+    succeed(Command::new(program).args(arguments), b"", TOOL_TIMEOUT * 10)
+}
+
 /// Like [`tool`], with `input` on stdin.
 pub fn tool_with_input(argv: &[&str], input: &[u8]) -> Result<String> {
     let (program, arguments) = argv.split_first().context("an empty command line")?;

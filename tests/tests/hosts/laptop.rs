@@ -131,7 +131,7 @@ impl Laptop {
         let binary = tests::shoal::find_binary().context("no shoal binary")?;
         let client = std::env::var("SHOAL_CLIENT_BIN")
             .context("SHOAL_CLIENT_BIN must name the client-only build; tests/run sets it")?;
-        run::tool([
+        run::slow_tool([
             "sh",
             "-ec",
             PACKAGE,

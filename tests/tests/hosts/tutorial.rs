@@ -118,7 +118,7 @@ fn set_up() -> Result<Testbed> {
     let shared = directory.to_string_lossy();
     let binary = shoal::find_binary().context("no shoal binary")?;
     let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/../node/cli/packaging");
-    run::tool(["sh", "-ec", MAKE_RELEASE, &shared, &binary.to_string_lossy(), packaging])?;
+    run::slow_tool(["sh", "-ec", MAKE_RELEASE, &shared, &binary.to_string_lossy(), packaging])?;
     run::tool(["sh", "-ec", MAKE_KEY_AND_COPY_COMPOSE, &shared])?;
     let rclone = prerequisites::find("rclone").context("rclone is not installed")?;
     fs::copy(rclone, directory.join("rclone"))?;
