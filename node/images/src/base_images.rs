@@ -39,10 +39,12 @@ impl Images {
             return if is_needless { Ok(None) } else { resolve_digest(name, &others) };
         };
         let digest = image["Id"].as_str().unwrap_or_default();
-        let id = digest.parse().ok();
+        let id = digest
+            .parse()
+            .map_err(|_| format!("the engine reports an invalid image ID: {digest}"))?;
         // A registry may have the name with a stranger's content.
-        let is_needless = on_builder.is_some() && (prefers_builder || on_builder == id)
+        let is_needless = on_builder.is_some() && (prefers_builder || on_builder == Some(id))
             || has_unknown_origin(&image) && self.is_public(&format!("{name}@{digest}")).await;
-        Ok(if is_needless { None } else { id })
+        Ok(if is_needless { None } else { Some(id) })
     }
 }

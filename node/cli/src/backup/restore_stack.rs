@@ -238,8 +238,12 @@ fn describe_operation(
     let (Request { stack, name, .. }, until) = (request, with_seconds(until));
     let mut command = format!("shoal restore --stack {stack} --at {until}");
     command += " --yes";
-    command.extend(request.is_twin().then(|| format!(" --as {name}")));
-    command.extend(holds.then_some(" --hold"));
+    if request.is_twin() {
+        command += &format!(" --as {name}");
+    }
+    if holds {
+        command += " --hold";
+    }
     command.extend(request.node.iter().map(|node| format!(" --node {node}")));
     command.extend(time.cluster.iter().map(|name| format!(" --cluster {name}")));
     // Viewers see the remedy, but must not see a location.
