@@ -189,8 +189,8 @@ pub trait Environment {
     fn is_missing(&self, path: &str) -> bool;
     /// Whether a path is a directory, or stands for one: it is missing, or has been moved into a volume.
     fn is_directory(&self, path: &str) -> bool;
-    /// Whether a Compose file gives the mount at this path the option `rw`.
-    fn is_marked_writable(&self, _target: &str) -> bool {
+    /// Whether a Compose file gives this mount the option `rw`.
+    fn is_marked_writable(&self, _source: &str, _target: &str) -> bool {
         false
     }
     /// The variables that the project uses although they are not set.

@@ -337,7 +337,7 @@ impl Translator<'_> {
     fn is_configuration(&self, path: &str) -> bool {
         let directory = self.environment.project_directory();
         let is_marked =
-            |volume: &Value| self.environment.is_marked_writable(text(&volume["target"]));
+            |volume: &Value| self.environment.is_marked_writable(path, text(&volume["target"]));
         let is_written = entries(&self.project["services"]).any(|(_, service)| {
             let stays = stays_on_host(service);
             items(&service["volumes"]).any(|volume| {

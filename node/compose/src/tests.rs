@@ -71,7 +71,7 @@ impl Environment for Machine {
         path.contains("/state")
     }
 
-    fn is_marked_writable(&self, target: &str) -> bool {
+    fn is_marked_writable(&self, _source: &str, target: &str) -> bool {
         target == "/written"
     }
 

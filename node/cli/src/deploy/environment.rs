@@ -202,12 +202,12 @@ impl Environment for LocalEnvironment<'_> {
         !is_behind_link && !holds_project && super::directories::is_directory(path)
     }
 
-    fn is_marked_writable(&self, target: &str) -> bool {
+    fn is_marked_writable(&self, source: &str, target: &str) -> bool {
         let mut files = self.compose.list_files();
         files.extend(std::env::var_os("COMPOSE_FILE").iter().flat_map(std::env::split_paths));
         files.push(self.compose.directory.join(".env"));
         let texts = written_files::read_with_references(files);
-        texts.iter().any(|text| written_files::is_marked_writable(text, target))
+        texts.iter().any(|text| written_files::is_marked_writable(text, source, target))
     }
 
     fn unset_variables(&self) -> &[String] {

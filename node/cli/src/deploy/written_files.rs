@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use shoal_wire::containers::InspectedContainer;
 use yaml_serde::Value as Yaml;
@@ -36,14 +36,23 @@ pub(super) fn read_with_references(mut pending: Vec<PathBuf>) -> Vec<String> {
     texts
 }
 
-/// Whether a Compose file gives a mount at `target` the option `rw` or `read_only: false`, which Compose leaves out of its output.
-pub(super) fn is_marked_writable(text: &str, target: &str) -> bool {
-    let start = format!(":{target}:");
-    let mut after_target = lines_of(text).flat_map(|line| line.split(&start).skip(1));
-    let has_option = after_target.any(|rest| {
+/// Whether a Compose file gives the mount of `source` at `target` the option `rw` or `read_only: false`, which Compose leaves out of
+/// its output. If the file's target has a variable, the mount is recognised by the name of its source.
+pub(super) fn is_marked_writable(text: &str, source: &str, target: &str) -> bool {
+    let has_rw = |rest: &str| {
         let options =
             rest.split(|letter: char| !letter.is_ascii_alphabetic() && letter != ',').next();
         options.unwrap_or_default().split(',').any(|option| option == "rw")
+    };
+    let after_target = format!(":{target}:");
+    let after_source = format!("/{}:", source.rsplit('/').next().unwrap_or_default());
+    let has_variable_target = |word: &str| {
+        let rest = word.split_once(&after_source).and_then(|(_, rest)| rest.rsplit_once(':'));
+        rest.is_some_and(|(target, options)| target.contains('$') && has_rw(options))
+    };
+    let has_option = lines_of(text).any(|line| {
+        line.split(&after_target).skip(1).any(has_rw)
+            || line.split_whitespace().any(has_variable_target)
     });
     has_option
         || text.contains("read_only")
@@ -63,20 +72,20 @@ fn has_writable_mount(value: &Yaml, target: &str) -> bool {
     }
 }
 
-/// Whether the file has changed since the container was created, or shows signs of a write by an earlier one.
+/// Whether the file shows any sign that a container writes it. A write by an editor or by an earlier container cannot be told from one by
+/// this container, so they all count. So does a file whose history is unknown.
 pub(super) fn may_have_been_written(path: &str, container: &InspectedContainer) -> bool {
     let created = container.created().map(|wall| UNIX_EPOCH + Duration::from_millis(wall.0));
-    let is_unchanged = || {
-        let file = fs::metadata(path).ok()?;
-        let modified = file.modified().ok()?;
-        // A container cannot replace a mounted file. Editors write in place too, but their files belong to the project's owner.
-        let is_changed_in_place = file.created().is_ok_and(|born| modified > born + CREATION_TIME);
-        let directory = fs::metadata(Path::new(path).parent()?).ok()?;
-        let is_given_away = file.uid() != 0 && file.uid() != directory.uid();
-        let is_written_earlier = is_changed_in_place && is_given_away;
-        Some(modified <= created? && !is_written_earlier)
-    };
-    is_unchanged() != Some(true)
+    created.and_then(|created| is_untouched(Path::new(path), created)) != Some(true)
+}
+
+fn is_untouched(path: &Path, container_created: SystemTime) -> Option<bool> {
+    let (file, directory) = (fs::metadata(path).ok()?, fs::metadata(path.parent()?).ok()?);
+    let modified = file.modified().ok()?;
+    // A container cannot replace a mounted file.
+    let is_changed_in_place = modified > file.created().ok()? + CREATION_TIME;
+    let is_given_away = file.uid() != 0 && file.uid() != directory.uid();
+    Some(modified <= container_created && !is_changed_in_place && !is_given_away)
 }
 
 #[cfg(test)]
@@ -101,6 +110,19 @@ mod tests {
     }
 
     #[test]
+    fn a_file_that_was_written_before_its_container_was_recreated_is_not_untouched() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("settings.json");
+        let file = fs::File::create(&path).unwrap();
+        let metadata = file.metadata().unwrap();
+        let later = |seconds| metadata.modified().unwrap() + Duration::from_secs(seconds);
+        assert_eq!(is_untouched(&path, later(60)), metadata.created().ok().map(|_| true));
+
+        file.set_modified(later(30)).unwrap();
+        assert_ne!(is_untouched(&path, later(60)), Some(true));
+    }
+
+    #[test]
     fn only_the_option_rw_of_the_same_target_marks_a_file() {
         for (text, expected) in [
             ("- ./a.json:/a.json:rw", true),
@@ -108,11 +130,14 @@ mod tests {
             ("volumes: [./a.json:/a.json:z, ./b:/b:rw]", false),
             ("volumes: [{target: /a.json, read_only: false}]", true),
             ("volumes: [{target: /a.json}, {target: /b, read_only: false}]", false),
+            ("- './a.json:${HOME:-/}a.json:rw'", true),
+            ("- ./a.json:${HOME:-/}a.json", false),
+            ("- ./b.json:${HOME:-/}b.json:rw", false),
             ("- ./a.json:/a.json", false),
             ("- ./a.json:/etc/a.json:rw", false),
             ("  # - ./a.json:/a.json:rw", false),
         ] {
-            assert_eq!(is_marked_writable(text, "/a.json"), expected, "{text}");
+            assert_eq!(is_marked_writable(text, "/app/a.json", "/a.json"), expected, "{text}");
         }
     }
 }
