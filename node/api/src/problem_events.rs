@@ -17,7 +17,6 @@ use futures_util::future::BoxFuture;
 use membership::id::NodeId;
 use membership::time::{Now, Wall};
 use shoal_core::Node;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::event::{Event, EventKind, Level};
 use shoal_model::io::notifications::{Alert, AlertKey, Urgency};
 use shoal_model::io::problem::{Problem, ProblemKind, Recording};
@@ -137,7 +136,8 @@ fn polls_to_start(urgency: Urgency) -> u32 {
 impl Tracker {
     /// Takes the alerts of one poll, and returns the problems that have started or ended.
     fn update(&mut self, alerts: Vec<Alert>, now: Wall) -> Vec<Change> {
-        let alerts = alerts.into_iter().map(|alert| (alert.key.clone(), alert)).collect_map();
+        let alerts: BTreeMap<_, _> =
+            alerts.into_iter().map(|alert| (alert.key.clone(), alert)).collect();
         let mut changes = Vec::new();
         self.0.retain(|key, problem| {
             problem.polls_absent =

@@ -8,7 +8,6 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use shoal_model::collections::IndirectSort;
 use shoal_model::spec::files::AssetKind;
 use zeroize::Zeroizing;
 
@@ -115,7 +114,7 @@ async fn list(client: &Client, kind: AssetKind, format: Format) -> Outcome {
         }
     };
     let mut rows = Vec::from_iter(assets.iter().map(describe));
-    rows.sort_indirect_by(|one, other| one.name.cmp(&other.name));
+    rows.sort_by(|one, other| one.name.cmp(&other.name));
     output::show(format, json!(rows), |rows: Vec<Row>| {
         let cells = |row: Row| vec![row.name, age::ago(&row.created), row.services.join(",")];
         output::table(

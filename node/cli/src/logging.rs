@@ -2,7 +2,6 @@
 
 use std::io::IsTerminal;
 
-use shoal_model::collections::IndirectSort;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
@@ -40,7 +39,7 @@ fn with_current_targets(directives: &str) -> String {
         .filter(|(target, _)| !target.is_empty())
         .collect();
     // Of two directives for one target the later wins, so the more specific must come last.
-    targeted.sort_indirect_by_key(|(target, _)| target.len());
+    targeted.sort_by_key(|(target, _)| target.len());
     let mut all = Vec::new();
     for (target, level) in targeted {
         for (released, current) in RELEASED_TARGETS {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
-use shoal_model::collections::IndirectSort;
 use shoal_model::drain_labels::{DRAIN_LABEL, QUEUED, WINDOW_LABEL, Window};
 use shoal_model::units::format_size;
 use shoal_wire::v1::{Member, MemberPath};
@@ -308,7 +307,7 @@ async fn remove(client: &Client, flags: &RemoveFlags) -> Outcome {
 /// Prints the members as a table, without the `hidden` columns. `*` marks the responding node.
 pub(crate) fn table(members: &[Member], hidden: &[&str]) -> Outcome {
     let mut members: Vec<&Member> = members.iter().collect();
-    members.sort_indirect_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    members.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     let headers = [
         "ID",
         "NAME",
@@ -396,7 +395,7 @@ pub(crate) async fn list_behind_nat(client: &Client) -> Result<Vec<MemberPath>, 
 }
 
 fn path_table(mut members: Vec<MemberPath>) -> Outcome {
-    members.sort_indirect_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
+    members.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
     let row = |member: MemberPath| {
         let path = match member.relay {
             Some(relay) => format!("via {relay}"),

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use shoal_model::collections::IndirectSort;
 use shoal_wire::v1::{ClusterIdentity, Member, TLS_API_LABEL};
 
 /// Each further member costs a login, and several seconds if it is this machine that has lost its network.
@@ -95,9 +94,7 @@ impl Roster {
     /// Returns the addresses of members other than `excluded`, best first.
     pub(crate) fn list_addresses(&self, excluded: &str, given: &Destinations) -> Vec<String> {
         let mut members = Vec::from_iter(self.members.iter().filter(|one| one.id != excluded));
-        members.sort_indirect_by_key(|one| {
-            (!one.is_up, !given.contains_key(&one.id), one.name.clone())
-        });
+        members.sort_by_key(|one| (!one.is_up, !given.contains_key(&one.id), one.name.clone()));
         let lists = members.into_iter().map(|member| self.list_addresses_of(member, given));
         let lists = Vec::from_iter(lists.filter(|list| !list.is_empty()).take(MAX_MEMBERS_TRIED));
         let mut addresses = Vec::new();

@@ -2,7 +2,6 @@
 //! No IO.
 
 pub mod access;
-pub mod collections;
 pub mod drain_labels;
 pub mod durations;
 pub mod heartbeat;

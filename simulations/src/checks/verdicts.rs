@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::member::MemberState;
-use shoal_model::collections::CollectMap;
 
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
@@ -104,7 +103,7 @@ impl Check for Verdicts {
                 self.stalled.insert(*host, at);
             }
             Observation::Lossy(pairs) => {
-                self.losses = pairs.iter().map(|(a, b, loss)| ((*a, *b), *loss)).collect_map();
+                self.losses = pairs.iter().map(|(a, b, loss)| ((*a, *b), *loss)).collect();
             }
             Observation::Severed(pairs) => self.severed = pairs.iter().copied().collect(),
             Observation::ProcessExited { host } => self.up_since.retain(|_, (of, _)| of != host),

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use membership::id::NodeId;
 use membership::member::MemberState;
-use shoal_model::collections::CollectMap;
 
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
@@ -53,7 +52,7 @@ impl DetectionTracker {
     fn on_partitions(&mut self, at: At, on_partitions: &[Vec<HostIx>]) {
         let numbered = on_partitions.iter().enumerate();
         let now: BTreeMap<HostIx, usize> =
-            numbered.flat_map(|(n, part)| part.iter().map(move |host| (*host, n))).collect_map();
+            numbered.flat_map(|(n, part)| part.iter().map(move |host| (*host, n))).collect();
         for host in self.partition_of.keys().filter(|host| !now.contains_key(host)) {
             self.inactive_since.insert(*host, at);
             self.active_since.remove(host);

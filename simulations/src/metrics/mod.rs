@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::member::MemberState;
-use shoal_model::collections::IndirectSort;
 use shoal_model::slot::{Slot, SlotId};
 
 pub use marks::{Mark, MarkKind};
@@ -202,7 +201,7 @@ impl RunMetrics {
     /// The p-th percentile of closed gaps.
     pub fn gap(&self, percent: usize) -> Option<Span> {
         let mut gaps = self.closed_gaps.clone();
-        gaps.sort_indirect();
+        gaps.sort();
         percentile(&gaps, percent)
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use shoal_model::collections::{CollectMap, IndirectSort};
 
 use super::{Outcome, RunMetrics, StartCounts, VolumeMetrics, percentile};
 use crate::kernel::time::Span;
@@ -24,7 +23,7 @@ pub struct DurationStats {
 impl DurationStats {
     pub fn of(spans: &[Span]) -> Self {
         let mut sorted = spans.to_vec();
-        sorted.sort_indirect();
+        sorted.sort();
         let at = |percent| percentile(&sorted, percent).map(Span::as_ms);
         Self { count: sorted.len() as u64, p50_ms: at(50), p99_ms: at(99), max_ms: at(100) }
     }
@@ -175,7 +174,7 @@ pub fn traffic_by_kind(
         .into_iter()
         .filter(|(_, sent)| sent.messages > 0)
         .map(|(kind, sent)| (kind.to_owned(), wire(sent.messages, sent.bytes)))
-        .collect_map();
+        .collect();
     let (messages, bytes) =
         (traffic.messages + traffic.gossip_messages, traffic.bytes + traffic.gossip_bytes);
     kinds.insert("all".to_owned(), wire(messages, bytes));

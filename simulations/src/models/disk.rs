@@ -11,7 +11,6 @@ use membership::clock::Stamp;
 use membership::id::{Incarnation, NodeId};
 use membership::record::{Key, Record};
 use membership::time::Wall;
-use shoal_model::collections::CollectMap;
 
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
@@ -110,8 +109,7 @@ impl Disk {
         if std::mem::take(&mut self.sync_fails) {
             return Err(SYNC_FAILED.to_owned());
         }
-        self.content.records =
-            records.iter().map(|record| (record.key, record.clone())).collect_map();
+        self.content.records = records.iter().map(|record| (record.key, record.clone())).collect();
         self.persisted = None;
         Ok(())
     }

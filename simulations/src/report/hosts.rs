@@ -1,7 +1,5 @@
 //! The third chart: one row per host, showing its state and replica count over time.
 
-use shoal_model::collections::IndirectSort;
-
 use super::svg::{Axis, Drawing, LEFT};
 use crate::kernel::time::At;
 use crate::report::history::{History, HostRow};
@@ -32,7 +30,7 @@ fn merged(rows: &[HostRow]) -> HostRow {
     let mut moments: Vec<At> =
         rows.iter().flat_map(|row| row.states.iter().map(|(at, _)| *at)).collect();
     moments.extend(rows.iter().flat_map(|row| row.replicas.iter().map(|(at, _)| *at)));
-    moments.sort_indirect();
+    moments.sort();
     moments.dedup();
     let mut merged =
         HostRow { name: format!("{} +{}", rows[0].name, rows.len() - 1), ..HostRow::default() };

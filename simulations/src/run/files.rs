@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use membership::id::{AssetId, ServiceId};
 use membership::record::Digest;
 use serde_json::Value;
-use shoal_model::collections::CollectMap;
 use shoal_model::slot::TemplateId;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::TaskTemplate;
@@ -24,7 +23,7 @@ impl Run {
     pub(super) fn agreed_assets(&self) -> Result<Assets, String> {
         self.agreed_on("secrets or configs", |core| {
             let views = core.assets().into_iter();
-            views.map(|view| (view.id, (view.kind, digest(&view.content)))).collect_map()
+            views.map(|view| (view.id, (view.kind, digest(&view.content)))).collect()
         })
     }
 

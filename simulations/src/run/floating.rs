@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use membership::member::MemberState;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::command::Command;
 use shoal_model::io::floating::{AddressChange, AddressInfo, TLS_API_LABEL};
 use shoal_model::spec::floating::Address;
@@ -208,7 +207,7 @@ impl Run {
         };
         holder_of(&LAN_ADDRESS)?;
         let mut ips = Vec::from_iter(ready.iter().map(|host| self.world.hosts[host.i()].addr.ip()));
-        ips.sort_indirect();
+        ips.sort();
         ips.dedup();
         let records = Vec::from_iter(ips.iter().map(ToString::to_string));
         for (address, expected) in

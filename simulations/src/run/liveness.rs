@@ -7,7 +7,6 @@ use std::fmt::Debug;
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use shoal_core::desired::derived::Derived;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::answers::{DesiredState, TaskInfo};
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::{Mode, ServiceSpec, start_order};
@@ -44,7 +43,7 @@ fn desired_services(core: &dyn Core) -> DesiredServices {
             let desired = if mode == Mode::GlobalJob { 0 } else { view.desired };
             Some((view.id, (desired, mode, view.spec.to_string())))
         })
-        .collect_map()
+        .collect()
 }
 
 impl Run {

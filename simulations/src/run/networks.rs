@@ -7,7 +7,6 @@ use std::net::Ipv4Addr;
 use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use serde_json::Value;
 use shoal_core::desired::networks::INGRESS;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::network::config::{Backend, DesiredNetworkConfig, Subnet};
 use shoal_model::io::problem::texts;
 use shoal_model::slot::TemplateId;
@@ -51,7 +50,7 @@ impl Run {
             let usable = core.networks().into_iter().filter(|view| view.unusable.is_none());
             usable
                 .map(|view| (view.id, (view.subnet.to_string(), view.vni, view.services)))
-                .collect_map()
+                .collect()
         })
     }
 

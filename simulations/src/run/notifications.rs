@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::command::Command;
 use shoal_model::io::notifications::{AlertKind, NotificationChange, NotificationSettings};
 use shoal_model::spec::files::RedactedBytes;
@@ -157,7 +156,7 @@ impl Run {
         if hosts.len() < 2 {
             return;
         }
-        hosts.sort_indirect_by_key(|host| self.world.hosts[host.i()].id);
+        hosts.sort_by_key(|host| self.world.hosts[host.i()].id);
         let mut index = (self.seed / 2) as usize % hosts.len();
         // The loss of the only relay is a partition, and each side reports it.
         if self.world.is_only_relay(hosts[index]) {

@@ -7,7 +7,6 @@ use placement::host::DEDICATED;
 use shoal_core::view::drain_turns::DRAIN_LABEL;
 use shoal_model::access::AccessChange;
 use shoal_model::access::namespace::Share;
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::{Availability, MemberInfo, ServiceInfo};
 use shoal_model::io::command::Command;
 use shoal_model::slot::{Slot, SlotId};
@@ -113,7 +112,7 @@ impl Run {
         known
             .into_iter()
             .map(|usage| (usage.name.clone(), intended(&usage.name).unwrap_or(usage.share)))
-            .collect_map()
+            .collect()
     }
 
     fn dequeue_hosts(&mut self) {
@@ -230,7 +229,7 @@ impl Run {
     fn require_turn_behind_pinned_host(&mut self, on: HostIx) {
         let mut hosts =
             Vec::from_iter(self.world.active_hosts().take(2).map(|host| (host.id, host.ix)));
-        hosts.sort_indirect();
+        hosts.sort();
         let [(pinned_id, pinned), (next_id, next)] = hosts[..] else { return };
         let mut spec = super::operators::service("pinned", "sim/web", 1);
         spec["TaskTemplate"]["Placement"]["Constraints"] = [format!("node.id=={pinned_id}")].into();

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use membership::id::NodeId;
 use membership::member::MemberState;
-use shoal_model::collections::IndirectSort;
 
 use crate::kernel::time::At;
 use crate::metrics::MarkKind;
@@ -186,7 +185,7 @@ impl Run {
             }
         });
         events.extend(verdicts);
-        events.sort_indirect_by_key(|event| event.at);
+        events.sort_by_key(|event| event.at);
         *cursor =
             EventCursor { marks: self.metrics.marks.len(), verdicts: self.metrics.verdicts.len() };
         events

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_model::collections::CollectMap;
 use shoal_model::slot::{SlotId, TemplateId};
 
 use super::Run;
@@ -123,7 +122,7 @@ impl Run {
             .map(|container| {
                 (SlotId { service: container.service, slot: container.slot }, container.template)
             })
-            .collect_map()
+            .collect()
     }
 }
 

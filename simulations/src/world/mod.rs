@@ -48,7 +48,6 @@ use std::net::SocketAddr;
 use membership::fact::FactKey;
 use membership::id::{Incarnation, NodeId, ServiceId};
 use membership::message::Message;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::Input;
 
 use self::slow_hosts::SlowHostEvent;
@@ -345,10 +344,10 @@ impl World {
         let mut world = Self {
             now: At::ZERO,
             queue: Queue::default(),
-            by_id: hosts.iter().map(|host| (host.id, host.ix)).collect_map(),
+            by_id: hosts.iter().map(|host| (host.id, host.ix)).collect(),
             clones: BTreeMap::new(),
             engine: spec.engine,
-            by_addr: hosts.iter().map(|host| (host.addr, host.ix)).collect_map(),
+            by_addr: hosts.iter().map(|host| (host.addr, host.ix)).collect(),
             seeds: hosts.iter().map(|host| host.ix).take(3).collect(),
             founder: hosts.first().map(|host| host.id),
             links: Links::new(spec.quality),

@@ -12,7 +12,6 @@ use membership::wire;
 use placement::host::{Accepts, Host};
 use shoal_core::desired::schedule::TickRecord;
 use shoal_core::view::networks::Blocks;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::answers::MemberInfo;
 use shoal_model::io::runtime::RuntimeAction;
 use shoal_model::io::{Effect, Notice};
@@ -410,7 +409,7 @@ impl World {
                 };
                 Some((view.id, own))
             })
-            .collect_map()
+            .collect()
     }
 
     /// The member as placement would see it.

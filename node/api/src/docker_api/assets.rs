@@ -10,7 +10,6 @@ use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::AssetInfo;
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::rfc3339;
@@ -87,7 +86,7 @@ async fn list_of(api: &Api, kind: AssetKind, params: Params) -> Result<Json<Vec<
             && filters.any("names", |name| view.name == name)
             && filters.labels("label", |name| labels.get(name).map(String::as_str))
     });
-    assets.sort_indirect_by_key(|view| view.id);
+    assets.sort_by_key(|view| view.id);
     Ok(Json(assets.iter().map(to_json).collect()))
 }
 

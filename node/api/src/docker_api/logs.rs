@@ -23,7 +23,6 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::time::{Millis, Wall};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::TaskInfo;
 use shoal_model::rfc3339;
 use shoal_model::slot::TaskState;
@@ -175,7 +174,7 @@ async fn collect(api: Api, scope: Scope, request: Arc<LogRequest>, out: mpsc::Se
         let listed: Vec<TaskId> = tasks.iter().map(TaskInfo::id).collect();
         let mut new = select_new(&mut seen, &listed, pumps.len());
         tasks.retain(|task| new.remove(&task.id()));
-        tasks.sort_indirect_by_key(|task| (task.slot(), task.status.created));
+        tasks.sort_by_key(|task| (task.slot(), task.status.created));
         // The ended tasks of a slot are sent in their order.
         let runs = tasks.chunk_by(|earlier, later| {
             earlier.slot() == later.slot()

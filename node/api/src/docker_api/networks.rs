@@ -16,7 +16,6 @@ use serde_json::{Value, json};
 use shoal_core::desired::networks::INGRESS;
 use shoal_core::query::networks::NetworkInfo;
 use shoal_engine::predefined;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::io::runtime::label;
 use shoal_model::rfc3339;
@@ -80,7 +79,7 @@ pub(crate) async fn list(
         cluster_id.is_none()
     });
     let mut networks = api.backend.networks().await;
-    networks.sort_indirect_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     let is_selected = |view: &&NetworkInfo| {
         matches(&filters, view) || matched_by_engine_id.contains(&view.id.to_string())
     };

@@ -6,7 +6,6 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::MemberInfo;
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::spec::objects::NodeSpec;
@@ -35,7 +34,7 @@ pub(crate) async fn list(api: Api, params: Params) -> Result<Json<Vec<Value>>, A
             && filters.labels("node.label", |name| view.labels.get(name).map(String::as_str))
             && filters.labels("label", |name| engine_label(view, name))
     });
-    members.sort_indirect_by_key(|view| view.id);
+    members.sort_by_key(|view| view.id);
     Ok(Json(members.iter().map(node).collect()))
 }
 

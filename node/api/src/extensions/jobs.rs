@@ -1,7 +1,6 @@
 //! `/shoal/v1/jobs`: the latest run, the last success and the next run of each job.
 
 use axum::Json;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::rfc3339::from_wall;
 use shoal_model::spec::schedule;
@@ -11,7 +10,7 @@ use crate::v1;
 
 pub(crate) async fn list(api: Api) -> Json<Vec<v1::Job>> {
     let mut jobs = Vec::from_iter(api.backend.services().await.iter().filter_map(show));
-    jobs.sort_indirect_by(|a, b| a.name.cmp(&b.name));
+    jobs.sort_by(|a, b| a.name.cmp(&b.name));
     Json(jobs)
 }
 

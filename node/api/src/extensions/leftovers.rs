@@ -10,7 +10,6 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use shoal_engine::http::filters;
 use shoal_model::access::role::Role;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::runtime::label;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_volumes::admin::check_name;
@@ -52,7 +51,7 @@ pub(crate) async fn of_cluster(
         found.volumes.retain(|name| api.caller.permissions.has_for(Role::Deployer, name));
         found.creators.retain(|name, _| found.volumes.contains(name));
     }
-    hosts.sort_indirect_by(|one, other| one.host.cmp(&other.host));
+    hosts.sort_by(|one, other| one.host.cmp(&other.host));
     Ok(Json(hosts))
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_core::what_if::{NewHost, PlanChange, Snapshot, WhatIfPlan};
-use shoal_model::collections::CollectMap;
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::scale::Metric;
 
@@ -20,7 +19,7 @@ async fn measure_usage(api: &Api) -> (BTreeMap<String, u64>, u64) {
     let sample = || async {
         let loads = api.backend.loads(false).await;
         let known = loads.into_iter().filter_map(|(id, load)| Some((id, load.ok()?)));
-        known.collect_map()
+        known.collect::<BTreeMap<_, _>>()
     };
     let before = sample().await;
     tokio::time::sleep(SAMPLE_INTERVAL).await;

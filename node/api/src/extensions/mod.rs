@@ -53,7 +53,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_core::query::volumes::VolumeCatalog;
 use shoal_engine::plugins;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::answers::{ConflictInfo, MemberInfo, ServiceInfo};
 use shoal_model::io::command::Command;
 use shoal_model::io::problem::texts;
@@ -221,8 +220,7 @@ fn member(member: &MemberInfo) -> v1::Member {
         labels: member.labels.clone(),
         replicas: member.replicas,
         zone: profile.map(|profile| profile.zone.clone()),
-        host_labels: host_labels
-            .map(|all| all.filter(|(key, _)| key != plugins::LABEL).collect_map()),
+        host_labels: host_labels.map(|all| all.filter(|(key, _)| key != plugins::LABEL).collect()),
         runtime: profile.map(|profile| profile.runtime.clone()),
         engine_version: profile.map(|profile| profile.engine_version.clone()),
         shoal_version: profile.map(|profile| profile.shoal_version.clone()),

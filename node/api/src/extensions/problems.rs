@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use shoal_compose::writers::{contested_volumes, describe_contested};
 use shoal_core::query::volumes::{LostWrites, VolumeCatalog};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::{ConflictInfo, ServiceInfo};
 use shoal_model::io::certificates::CertificateInfo;
 use shoal_model::io::problem::{Problem, ProblemKind, Subject, decode, texts};
@@ -97,7 +96,7 @@ fn merge_outages(
     for (host, report) in reports {
         outages.extend(host_problems::outages(host, report, reports.len() > 1));
     }
-    outages.sort_indirect_by(Problem::compare);
+    outages.sort_by(Problem::compare);
     outages.dedup_by(|a, b| {
         a.kind == ProblemKind::Frozen && (a.kind, &a.subject) == (b.kind, &b.subject)
     });

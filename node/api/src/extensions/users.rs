@@ -10,7 +10,6 @@ use membership::time::Wall;
 use shoal_model::access::AccessChange;
 use shoal_model::access::role::Grant;
 use shoal_model::access::users::{Credential, CredentialKind, SecretHash};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::command::Command;
 use shoal_model::rfc3339::from_wall;
 use shoal_secrets::credentials::{self, Invitation, KeyWithCertificate, to_pem};
@@ -156,7 +155,7 @@ pub(crate) async fn issue(
 async fn endpoints(api: &Api) -> Vec<String> {
     let mut members = api.backend.members().await;
     members.retain(|member| member.state.holds_claims() && member.pool.is_none());
-    members.sort_indirect_by_key(|member| !member.is_me);
+    members.sort_by_key(|member| !member.is_me);
     let profiles = members.into_iter().filter_map(|member| member.profile);
     profiles.filter_map(|mut profile| profile.labels.remove(v1::TLS_API_LABEL)).collect()
 }

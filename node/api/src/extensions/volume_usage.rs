@@ -5,7 +5,6 @@ use axum::extract::{Path, Request};
 use axum::http::StatusCode;
 use axum::response::Response;
 use shoal_model::access::role::Role;
-use shoal_model::collections::IndirectSort;
 use shoal_volumes::admin::check_name;
 
 use super::peers;
@@ -54,7 +53,7 @@ pub(crate) async fn of_cluster(
     for usage in hosts.iter_mut().filter_map(|host| host.usage.as_mut()) {
         usage.second_writers.retain(|writer| is_visible(&writer.source));
     }
-    hosts.sort_indirect_by(|one, other| one.host.cmp(&other.host));
+    hosts.sort_by(|one, other| one.host.cmp(&other.host));
     Ok(Json(hosts))
 }
 

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use membership::id::{NodeId, ServiceId};
 use shoal_core::what_if::{ChangeError, NewHost, PlanChange, Snapshot};
 use shoal_model::access::role::Role;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::TaskInfo;
 use shoal_model::slot::Slot;
 use shoal_system::task::spawn_blocking;
@@ -172,7 +171,7 @@ fn in_zone(snapshot: &Snapshot, zone: &str) -> Result<Vec<NodeId>, ApiError> {
         return Ok(found);
     }
     let mut zones: Vec<String> = members.map(|(_, member)| zone_of(member)).collect();
-    zones.sort_indirect();
+    zones.sort();
     zones.dedup();
     zones.retain(|zone| !zone.is_empty());
     let hint = match zones.as_slice() {

@@ -6,7 +6,6 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use shoal_model::collections::IndirectSort;
 use shoal_system::clock::wall_now;
 
 const SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
@@ -116,7 +115,7 @@ fn list(dir: &Path) -> io::Result<Vec<(u64, Metadata)>> {
         Some((u64::from(number), entry.metadata().ok()?))
     };
     let mut segments: Vec<_> = entries.flatten().filter_map(segment).collect();
-    segments.sort_indirect_by_key(|(number, _)| std::cmp::Reverse(*number));
+    segments.sort_by_key(|(number, _)| std::cmp::Reverse(*number));
     Ok(segments)
 }
 

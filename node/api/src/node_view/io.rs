@@ -10,7 +10,6 @@ use shoal_core::Node;
 use shoal_core::images::ImageDigest;
 use shoal_images::{ImageHolder, Images, PlannedStarts, RemoteImage};
 use shoal_metrics::{HostLoad, Scrape, ServiceHour};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::Notice;
 use shoal_model::io::answers::{MemberInfo, WriterTermInfo};
 use shoal_model::io::command::CommandError;
@@ -162,7 +161,7 @@ impl NodeView {
         let queries =
             hosts.into_iter().map(async |host| (host, self.backend.host_volumes(host).await));
         let reports: BTreeMap<NodeId, Option<HostVolumes>> =
-            join_all(queries).await.into_iter().collect_map();
+            join_all(queries).await.into_iter().collect();
         // A host that has only just been chosen has nothing to report yet.
         let reported = |host: &NodeId, view: &WriterTermInfo| {
             Some(reports.get(host)?.as_ref()?.0.get(&view.volume).cloned().unwrap_or_default())

@@ -1,10 +1,9 @@
 //! Carries parts of a service's stored spec over to the spec of an update.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_kubernetes::names::OBJECT_LABEL;
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::spec::{composition, is_equivalent, template_id};
 
@@ -55,8 +54,8 @@ pub(crate) fn keep_list_order(spec: &mut Value, stored: &Value) {
         if let Some(Value::Array(new)) = reordered.pointer_mut(pointer)
             && let Some(Value::Array(old)) = stored.pointer(pointer)
         {
-            let positions = old.iter().map(entry_name).zip(0_usize..).collect_map();
-            new.sort_indirect_by_key(|entry| positions.get(&entry_name(entry)).copied());
+            let positions: BTreeMap<_, _> = old.iter().map(entry_name).zip(0_usize..).collect();
+            new.sort_by_key(|entry| positions.get(&entry_name(entry)).copied());
         }
     }
     if template_id(&reordered) == template_id(stored) {

@@ -10,7 +10,6 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme};
 use shoal_model::access::Access;
 use shoal_model::access::users::Authority;
-use shoal_model::collections::IndirectSort;
 use shoal_model::spec::floating::AddressSpec;
 use shoal_secrets::credentials::{self, MAX_AUTHORITIES};
 use shoal_secrets::vault::{AUTHORITY_KEY, Vault};
@@ -28,7 +27,7 @@ impl ServerConfigs {
     pub(super) fn new(names: impl Iterator<Item = String>) -> Self {
         let mut names: Vec<_> =
             names.filter(|name| ServerName::try_from(name.as_str()).is_ok()).collect();
-        names.sort_indirect();
+        names.sort();
         names.dedup();
         Self { names, authorities: None, addresses: Vec::new(), config: None }
     }

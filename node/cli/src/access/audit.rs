@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use membership::time::Millis;
 use serde_json::json;
-use shoal_model::collections::IndirectSort;
 use shoal_model::units::parse_duration;
 use shoal_wire::v1::{Audit, AuditEntry, AuditQuery, MAX_AUDIT_ENTRIES};
 
@@ -94,7 +93,7 @@ async fn fetch(
         }
     }
     let mut entries: Vec<AuditEntry> = entries.into_values().collect();
-    entries.sort_indirect_by(|a, b| a.time.cmp(&b.time));
+    entries.sort_by(|a, b| a.time.cmp(&b.time));
     Ok((entries, unresponsive))
 }
 

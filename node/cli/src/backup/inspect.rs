@@ -8,7 +8,6 @@ use futures_util::TryStreamExt;
 use serde_json::json;
 use shoal_archive::digest::DigestWriter;
 use shoal_backups::{Manifest, Repository, StreamKind};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::backups::SeriesState;
 use shoal_model::rfc3339;
 use shoal_model::spec::backup::is_directory;
@@ -63,7 +62,7 @@ fn describe_contents(backup: &Manifest) -> String {
 pub(super) async fn list(client: &Client, flags: &SourceFlags, format: Format) -> Outcome {
     let mut listing = flags.open(client).await?.list().await?;
     source::warn_of_unreadable(&listing);
-    listing.backups.sort_indirect_by_key(|backup| backup.taken);
+    listing.backups.sort_by_key(|backup| backup.taken);
     if matches!(format, Format::Json) {
         let object = |backup: &Manifest| {
             let contents = backup.streams.iter().map(

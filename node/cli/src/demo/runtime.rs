@@ -11,7 +11,6 @@ use bollard::query_parameters::{
 };
 use futures_util::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
-use shoal_model::collections::IndirectSort;
 
 use super::image;
 use crate::exit::Failure;
@@ -257,7 +256,7 @@ async fn local_images(docker: &Docker) -> Vec<String> {
         return Vec::new();
     };
     // Smallest first, because they start fastest.
-    images.sort_indirect_by_key(|image| image.size);
+    images.sort_by_key(|image| image.size);
     images
         .into_iter()
         .filter_map(|image| image.repo_tags.into_iter().find(|tag| !tag.contains("<none>")))

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use shoal_model::collections::IndirectSort;
 use shoal_wire::v1;
 
 use super::cluster::DemoCluster;
@@ -122,6 +121,6 @@ async fn running(client: &Client) -> Result<(Vec<Replica>, Option<String>), Fail
             task_error = Some(error.to_owned());
         }
     }
-    replicas.sort_indirect_by_key(|replica| replica.slot);
+    replicas.sort_by_key(|replica| replica.slot);
     Ok((replicas, task_error))
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use crate::client::docker::parse;
 use serde::Deserialize;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::problem::{ProblemKind, decode};
 
 const NEEDS_ROOT: &str =
@@ -106,7 +105,7 @@ impl HostProbe {
             .lines()
             .filter_map(|line| line.trim_end().split_once('='))
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .collect_map();
+            .collect();
         let node = facts.remove("node").and_then(|text| serde_json::from_str(&text).ok());
         Self { facts, node: node.and_then(|json| parse(&json)) }
     }

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use shoal_model::collections::IndirectSort;
 use shoal_wire::v1::{Member, Status};
 
 use super::health::{self, Problems, Subject};
@@ -241,7 +240,7 @@ fn logins(
     if !flags.hosts.is_empty() {
         return flags.hosts.iter().map(by_destination).collect();
     }
-    members.sort_indirect_by_key(|member| (member.is_me, member.name.clone()));
+    members.sort_by_key(|member| (member.is_me, member.name.clone()));
     let by_address = |member: &Member| {
         if is_local(member) {
             return SshTarget::local(&member.name);

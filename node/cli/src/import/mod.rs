@@ -11,7 +11,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use shoal_model::collections::CollectMap;
 use shoal_model::spec::files::AssetKind;
 use zeroize::Zeroizing;
 
@@ -77,7 +76,7 @@ pub(crate) async fn run(client: &Client, command: ImportCommand) -> Outcome {
             .await?
             .iter()
             .map(|service| (service.name().to_owned(), service.id.clone()))
-            .collect_map(),
+            .collect(),
         configs: asset_ids(&client.assets(AssetKind::Config, None).await?),
         secrets: asset_ids(&client.assets(AssetKind::Secret, None).await?),
     };
@@ -150,12 +149,12 @@ async fn read(manager: &Client, from: &str) -> Result<Swarm, Failure> {
 }
 
 fn asset_ids(assets: &[Asset]) -> BTreeMap<String, String> {
-    assets.iter().map(|asset| (asset.name().to_owned(), asset.id.clone())).collect_map()
+    assets.iter().map(|asset| (asset.name().to_owned(), asset.id.clone())).collect()
 }
 
 fn network_ids(networks: &[Document<Network>]) -> BTreeMap<String, String> {
     let shared = networks.iter().filter(|network| network.scope == "swarm");
-    shared.map(|network| (network.name.clone(), network.id.clone())).collect_map()
+    shared.map(|network| (network.name.clone(), network.id.clone())).collect()
 }
 
 fn import_options(flags: &SwarmFlags, swarm: &Swarm) -> Result<ImportOptions, Failure> {

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::{Value, json};
-use shoal_model::collections::{CollectMap, IndirectSort};
 
 use crate::client::docker::{Asset, Document, Network, Service};
 use crate::json::{items, text};
@@ -134,7 +133,7 @@ pub(super) fn plan(
             });
         }
     }
-    items.sort_indirect_by(|a, b| (a.kind, &a.name).cmp(&(b.kind, &b.name)));
+    items.sort_by(|a, b| (a.kind, &a.name).cmp(&(b.kind, &b.name)));
     items
 }
 
@@ -357,11 +356,8 @@ fn translate_spec(
 
 /// Replaces network ids with names. [`with_ids`] later resolves the names in this cluster.
 fn networks(spec: &mut Value, swarm: &Swarm, options: &ImportOptions, notes: &mut Vec<String>) {
-    let names: BTreeMap<&str, &str> = swarm
-        .networks
-        .iter()
-        .map(|network| (network.id.as_str(), network.name.as_str()))
-        .collect_map();
+    let names: BTreeMap<&str, &str> =
+        swarm.networks.iter().map(|network| (network.id.as_str(), network.name.as_str())).collect();
     let mut all = take_list(spec, "Networks");
     all.extend(take_list(&mut spec["TaskTemplate"], "Networks"));
     let mut kept = Vec::new();

@@ -2,7 +2,6 @@
 //! as with the docker CLI.
 
 use serde_json::{Value, json};
-use shoal_model::collections::IndirectSort;
 
 use super::values::NetworkAttachment;
 use crate::client::Client;
@@ -52,7 +51,7 @@ pub(super) fn change(template: &mut Value, add: &[Value], remove: &[String]) {
         list.retain(|old| old["Target"] != new["Target"]);
         list.push(new.clone());
     }
-    list.sort_indirect_by_key(|network| text(&network["Target"]).to_owned());
+    list.sort_by_key(|network| text(&network["Target"]).to_owned());
     if !list.is_empty() {
         template["Networks"] = Value::Array(list);
     } else if let Some(map) = template.as_object_mut() {

@@ -2,7 +2,6 @@
 
 use clap::Args;
 use serde_json::{Value, json};
-use shoal_model::collections::IndirectSort;
 
 use super::FormatFlag;
 use crate::client::Client;
@@ -22,7 +21,7 @@ pub(crate) struct LsFlags {
 
 pub(super) async fn run(client: &Client, flags: &LsFlags) -> Outcome {
     let mut services = client.services_with_counts().await?;
-    services.sort_indirect_by(|a, b| a.name().cmp(b.name()));
+    services.sort_by(|a, b| a.name().cmp(b.name()));
     if flags.quiet {
         return services.iter().try_for_each(|service| output::print_line(short_id(&service.id)));
     }

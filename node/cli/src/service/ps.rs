@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde_json::{Value, json};
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::reason::{Activity, Reason};
 
 use super::FormatFlag;
@@ -61,14 +60,13 @@ pub(crate) async fn print_tasks(
     quiet: bool,
 ) -> Outcome {
     let (services, nodes) = tokio::try_join!(client.services(), client.nodes())?;
-    let services = services
-        .iter()
-        .map(|service| (service.id.clone(), service.name().to_owned()))
-        .collect_map();
-    let nodes = nodes.into_iter().map(|node| (node.id, node.description.hostname)).collect_map();
+    let services: BTreeMap<_, _> =
+        services.iter().map(|service| (service.id.clone(), service.name().to_owned())).collect();
+    let nodes: BTreeMap<_, _> =
+        nodes.into_iter().map(|node| (node.id, node.description.hostname)).collect();
     let mut rows =
         Vec::from_iter(tasks.into_iter().map(|task| TaskRow::new(task, &services, &nodes)));
-    rows.sort_indirect_by(|a, b| a.order().cmp(&b.order()));
+    rows.sort_by(|a, b| a.order().cmp(&b.order()));
     if quiet {
         let id =
             |row: &TaskRow| if no_trunc { row.task.id.clone() } else { short_id(&row.task.id) };

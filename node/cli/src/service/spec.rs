@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
-use shoal_model::collections::CollectMap;
 use shoal_model::spec::{ServiceSpec, SpecError};
 
 use super::flags::{ChangeFlags, CreateFlags, HealthFlags, ProcessFlags, SharedFlags, value_name};
@@ -160,7 +159,7 @@ fn variable(entry: &str) -> &str {
 fn merge_env(old: &[String], new: &[String]) -> Vec<String> {
     let all: Vec<&String> = old.iter().chain(new).collect();
     let last: BTreeMap<&str, usize> =
-        all.iter().enumerate().map(|(at, entry)| (variable(entry), at)).collect_map();
+        all.iter().enumerate().map(|(at, entry)| (variable(entry), at)).collect();
     all.iter()
         .enumerate()
         .filter(|(at, entry)| last.get(variable(entry)) == Some(at))

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
-use shoal_model::collections::IndirectSort;
 use shoal_model::units::format_size;
 use shoal_wire::v1::{HostLoad, Load};
 
@@ -146,7 +145,7 @@ impl Usage {
     /// The services, highest usage first, and by name among equals.
     pub(super) fn sorted(&self, sort: Sort) -> Vec<(&String, &ServiceUsage)> {
         let mut services: Vec<_> = self.services.iter().collect();
-        services.sort_indirect_by_key(|(_, service)| {
+        services.sort_by_key(|(_, service)| {
             std::cmp::Reverse(match sort {
                 Sort::Cpu => service.used,
                 Sort::Memory => service.memory,

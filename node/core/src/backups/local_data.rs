@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 
 use membership::feature::Feature;
 use placement::Constraint;
-use shoal_model::collections::IndirectSort;
 use shoal_model::spec::backup::{BackupPolicy, EXCLUDE, PATHS, PinnedData, is_directory};
 use shoal_model::spec::volumes::{COPIES, PER_HOST};
 use shoal_model::spec::written_data::{self, Storage, WrittenData};
@@ -102,7 +101,7 @@ impl<'v> LocalData<'v> {
         let mut by_age = Vec::from_iter(services.iter().filter(|(service, _)| {
             service.shadowed_by.is_none() && service.submitted.one_off_origin().is_none()
         }));
-        by_age.sort_indirect_by_key(|(service, _)| (service.created, service.id));
+        by_age.sort_by_key(|(service, _)| (service.created, service.id));
         for (service, policy) in &by_age {
             let labelled = policy.pinned.iter().cloned();
             local.sets.extend(labelled.map(|data| PinnedSet::new(service, policy, data)));

@@ -23,7 +23,6 @@ use membership::id::ServiceId;
 use membership::record::{Key, Kind};
 use membership::time::{ClockState, Instant, Millis, Now, Wall};
 use rand::RngExt;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::Effect;
 use shoal_model::io::backups::{BackupJob, BackupSource, StoredBackup};
 use shoal_model::slot::truncate_middle;
@@ -181,7 +180,7 @@ impl BackupScheduler {
                 ready.push((since, series, source));
             }
         }
-        ready.sort_indirect_by_key(|(since, ..)| *since);
+        ready.sort_by_key(|(since, ..)| *since);
         for (_, series, source) in ready {
             if !self.current.contains_key(&series.target.id)
                 && pass.store.ensure_caught_up(pass.env, pass.peers, pass.now)

@@ -9,7 +9,6 @@ use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::Wall;
 use serde::{Deserialize, Serialize};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::backups::TargetSettings;
 use shoal_model::io::retention::Findings;
 use shoal_model::record_keys;
@@ -50,7 +49,7 @@ impl BackupTarget {
     pub(crate) fn all(registers: &Registers) -> Vec<Self> {
         let records = registers.live(Kind::Cluster);
         let mut targets: Vec<Self> = records.filter_map(|(_, record)| Self::of(record)).collect();
-        targets.sort_indirect_by(|a, b| a.settings.name.cmp(&b.settings.name));
+        targets.sort_by(|a, b| a.settings.name.cmp(&b.settings.name));
         targets
     }
 

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 
 use membership::time::{Millis, Wall};
 use rand::RngExt;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::certificates::{AcmeAction, DnsResult, DnsStep, TxtRecord};
 use shoal_model::spec::routes::domains::base_domain;
 
@@ -96,7 +95,7 @@ impl DnsChallenges {
                 steps.push((DnsStep::CleanUp, at, tries, &state.name, record));
             }
         }
-        steps.sort_indirect();
+        steps.sort();
         let mut due = DueAction::default();
         for (step, at, tries, name, record) in steps {
             if at > wall {

@@ -16,7 +16,6 @@ use membership::record::{Key, Record};
 use membership::time::{Instant, Millis, Now, Wall};
 use membership::wire;
 use rand::RngExt;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::Effect;
 use shoal_model::io::certificates::{
     AcmeAction, AcmeEvent, AcmeOrder, Certificates, Challenge, LABEL,
@@ -173,7 +172,7 @@ impl CertificateState {
             .iter()
             .filter(|name| orderers.for_name(name) == Some(env.me))
             .map(|name| (name.as_str(), orderers.challenge(name)))
-            .collect_map();
+            .collect();
         let registers = !requested.is_empty() && orderers.for_account(&directory) == Some(env.me);
         // An order whose DNS hook is gone is replaced by one with HTTP-01.
         for (name, progress) in &mut self.stored.orders {
@@ -209,7 +208,7 @@ impl CertificateState {
             env.view.registers().get(&order_key(name)).cloned()
         };
         let records: BTreeMap<String, Record> =
-            mine.keys().filter_map(|name| Some(((*name).to_owned(), begun(name)?))).collect_map();
+            mine.keys().filter_map(|name| Some(((*name).to_owned(), begun(name)?))).collect();
         self.pushes.retain(|name, _| records.contains_key(name));
         for (name, record) in records {
             let fresh = || ChallengePush {

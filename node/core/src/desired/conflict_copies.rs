@@ -12,7 +12,6 @@ use membership::registers::Registers;
 use membership::time::{Millis, Wall};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use shoal_model::collections::CollectMap;
 use shoal_model::record_keys;
 use shoal_model::spec::volumes::is_partial_copy;
 
@@ -152,7 +151,7 @@ pub(crate) fn with_discarded(
     registers: &Registers,
 ) -> impl Iterator<Item = (u128, ConflictCopyRecord, bool)> {
     let mut all: BTreeMap<u128, (ConflictCopyRecord, bool)> =
-        ConflictCopyRecord::all(registers).map(|(id, copy)| (id, (copy, false))).collect_map();
+        ConflictCopyRecord::all(registers).map(|(id, copy)| (id, (copy, false))).collect();
     for (_, Discard { discarded: copy, .. }) in bodies(registers) {
         all.insert(ConflictCopyRecord::key(copy.host, &copy.name).id, (copy, true));
     }

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::id::{NodeId, ServiceId};
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volumes::{VolumeReplication, is_writable};
@@ -221,7 +220,7 @@ pub(super) fn resolve<'a>(
     let active = services.filter(|service| service.shadowed_by.is_none());
     let mut users: Vec<VolumeUser> = active.filter_map(VolumeUser::of).collect();
     let terms: BTreeMap<String, WriterTerm> =
-        terms.iter().map(|term| (term.volume.clone(), term.clone())).collect_map();
+        terms.iter().map(|term| (term.volume.clone(), term.clone())).collect();
     let labelled: BTreeSet<String> = users.iter().flat_map(VolumeUser::labelled).collect();
     if terms.is_empty() && labelled.is_empty() {
         return BTreeMap::new();
@@ -236,7 +235,7 @@ pub(super) fn resolve<'a>(
     }
     users.retain(|user| !user.follows.names.is_empty());
     let by_volume = form_groups(&users, &terms);
-    users.iter().map(|user| (user.service.id, membership(user, &by_volume))).collect_map()
+    users.iter().map(|user| (user.service.id, membership(user, &by_volume))).collect()
 }
 
 /// A slot of a service, with the replicated volumes that it mounts.
@@ -295,7 +294,7 @@ fn form_bundle(
     mut parts: Vec<(Vec<&Mounts>, ReplicationGroup)>,
     terms: &BTreeMap<String, WriterTerm>,
 ) -> Vec<ReplicationGroup> {
-    parts.sort_indirect_by_key(|(mounts, group)| {
+    parts.sort_by_key(|(mounts, group)| {
         let best = mounts.iter().filter_map(|(user, index, _)| user.rank(*index)).min();
         (group.owner.is_none(), best)
     });
@@ -371,7 +370,7 @@ fn membership(
     let volumes = user.follows.names.iter().flat_map(|source| user.expansions(source));
     let groups: BTreeMap<String, Arc<ReplicationGroup>> = volumes
         .filter_map(|name| by_volume.get(&name).cloned().map(|group| (name, group)))
-        .collect_map();
+        .collect();
     let mut follows = user.follows.clone();
     follows.copies = groups.values().map(|group| group.copies).fold(follows.copies, u32::max);
     let mut spec = user.spec.clone();

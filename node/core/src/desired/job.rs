@@ -7,7 +7,6 @@ use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
 use membership::registers::Registers;
 use membership::time::Wall;
-use shoal_model::collections::IndirectSort;
 use shoal_model::reason::{Fault, Reason};
 use shoal_model::slot::{Slot, TemplateId};
 use shoal_model::spec::{Mode, ServiceSpec};
@@ -53,7 +52,7 @@ pub(super) fn last_runs(
     let records = registers.live_within(Kind::Completions, completions::ids(service));
     let mut bodies: Vec<Completions> =
         records.filter_map(Completions::read).filter(|body| body.service == service).collect();
-    bodies.sort_indirect_by_key(|body| current.executions_after(body.template));
+    bodies.sort_by_key(|body| current.executions_after(body.template));
     let mut runs = BTreeMap::new();
     for task in bodies.iter().flat_map(|body| &body.tasks) {
         if let Slot::Index(index) = task.status.slot

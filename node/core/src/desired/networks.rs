@@ -14,7 +14,6 @@ use membership::record::{Digest, Key, Kind, Record};
 use membership::registers::Registers;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::encryption;
 use shoal_model::io::network::subnets::overlap_risk;
@@ -217,13 +216,12 @@ pub(crate) struct Networks {
 impl Networks {
     pub(crate) fn read(registers: &Registers) -> Self {
         let records = || registers.live(Kind::Network).map(|(_, record)| record);
-        let engine_local = records()
+        let engine_local: BTreeMap<_, _> = records()
             .filter_map(LocalNetwork::read)
             .map(|engine_local| (engine_local.id, engine_local))
-            .collect_map();
+            .collect();
         let all = records().filter_map(Network::read);
-        let all: BTreeMap<NetworkId, Network> =
-            all.map(|network| (network.id, network)).collect_map();
+        let all: BTreeMap<NetworkId, Network> = all.map(|network| (network.id, network)).collect();
         let stored_ingress = all.get(&INGRESS).cloned();
         let mut networks = Self { all, stored_ingress, engine_local };
         networks.resolve_conflicts();
@@ -269,7 +267,7 @@ impl Networks {
         }
         // Networks are visited oldest first, so the older one wins a name, a subnet or a VNI.
         let mut order: Vec<NetworkId> = self.all.keys().copied().collect();
-        order.sort_indirect_by_key(|id| self.all.get(id).map(Network::order));
+        order.sort_by_key(|id| self.all.get(id).map(Network::order));
         let mut names: BTreeMap<String, NetworkId> = BTreeMap::new();
         let mut ranges: Vec<(Subnet, String)> = Vec::new();
         let mut vnis = BTreeSet::new();

@@ -21,7 +21,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::record::{Digest, Key, Kind, Record};
 use serde::{Deserialize, Serialize};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::JoinPolicy;
 use shoal_model::spec::files::RedactedBytes;
 
@@ -107,7 +106,7 @@ impl Trust {
             rotations.values().flat_map(|rotation| rotation.supersedes.iter().copied()).collect();
         (trust.superseded, trust.heads) =
             rotations.into_values().partition(|rotation| superseded.contains(&rotation.id()));
-        trust.superseded.sort_indirect_by_key(|rotation| std::cmp::Reverse(rotation.generation));
+        trust.superseded.sort_by_key(|rotation| std::cmp::Reverse(rotation.generation));
         trust
     }
 

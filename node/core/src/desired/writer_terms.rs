@@ -22,7 +22,6 @@ use membership::record::{AUTOMATIC, Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::volumes::{History, Origin};
 use shoal_model::record_keys;
 
@@ -287,7 +286,8 @@ impl WriterTerm {
     }
 
     pub(crate) fn history(&self) -> History {
-        let last_rounds = self.gaps.iter().map(|(epoch, gap)| (*epoch, gap.after)).collect_map();
+        let last_rounds: BTreeMap<_, _> =
+            self.gaps.iter().map(|(epoch, gap)| (*epoch, gap.after)).collect();
         History {
             last_rounds,
             epochs: self.known_epochs.clone(),

@@ -28,7 +28,6 @@ use membership::member::MemberState;
 use membership::time::{Instant, Millis, Now, Wall};
 use membership::wire;
 use placement::{Constraint, Host};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::Effect;
 use shoal_model::io::event::{Event, EventKind};
 use shoal_model::io::floating::{
@@ -194,8 +193,7 @@ impl FloatingAddresses {
         if current.clone().eq(&self.published.0) {
             return;
         }
-        self.published.0 =
-            current.map(|(address, own)| (address.clone(), own.clone())).collect_map();
+        self.published.0 = current.map(|(address, own)| (address.clone(), own.clone())).collect();
         let result = wire::encode(&self.published).and_then(|bytes| {
             env.view.apply_candidacies(env.me, Some(&bytes))?;
             Ok(bytes)

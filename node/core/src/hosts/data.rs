@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Wall;
-use shoal_model::collections::IndirectSort;
 use shoal_model::slot::Phase;
 use shoal_model::spec::volumes::is_writable;
 
@@ -94,7 +93,7 @@ pub(crate) fn describe_losses(view: &View, hosts: &BTreeSet<NodeId>) -> Vec<Stri
             losses.push(format!("the conflict copy {} is only on {host}", copy.name));
         }
     }
-    losses.sort_indirect();
+    losses.sort();
     losses
 }
 

@@ -13,7 +13,6 @@ use std::net::Ipv4Addr;
 use membership::fact::FactKey;
 use membership::id::{Incarnation, NetworkId, NodeId, TaskId};
 use membership::time::{Instant, Millis};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::network::config::{Absence, Network};
 use shoal_model::slot::SlotId;
 
@@ -110,13 +109,14 @@ impl Absences {
         let reused = self.reused.keys().map(|address| (*address, Absence::Awaited));
         reused
             .chain(self.absent.iter().map(|(address, absent)| (*address, absence(absent))))
-            .collect_map()
+            .collect()
     }
 
     /// Adds the addresses whose holder has disappeared between two processes of its host.
     fn note_reboots(&mut self, env: &Env, listings: &[Listing], at: Instant) {
         let others = listings.iter().filter(|one| one.is_present && one.holder.node != env.me);
-        let present = others.map(|one| (one.address, (one.holder, one.reporter))).collect_map();
+        let present: BTreeMap<_, _> =
+            others.map(|one| (one.address, (one.holder, one.reporter))).collect();
         for (address, (holder, reporter)) in std::mem::replace(&mut self.present, present) {
             // The same process still runs there, so the host has not rebooted.
             if reporter >= env.view.incarnation_of(holder.node) {

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use membership::id::{ServiceId, TaskId};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::network::config::{
     AttachedEndpoint, Backend, DesiredNetworkConfig, Ingress, MappedPort, Network, ServiceRoute,
 };
@@ -156,7 +155,7 @@ pub(super) fn task_versions<'a>(
         return BTreeMap::new();
     }
     let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
-    claims.map(|(_, claim)| (claim.task.id, service.version_of(claim.task.template))).collect_map()
+    claims.map(|(_, claim)| (claim.task.id, service.version_of(claim.task.template))).collect()
 }
 
 /// An endpoint that includes unready tasks also lists those that are stopping, whose hooks may have to reach their peers.

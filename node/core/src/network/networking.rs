@@ -15,7 +15,6 @@ use membership::fact::FactKey;
 use membership::id::{NetworkId, NodeId, TaskId};
 use membership::time::{Instant, Millis, Now};
 use membership::wire;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::network::config::{DesiredNetworkConfig, Subnet};
 use shoal_model::io::network::engine::{EngineNetwork, ObservedNetwork};
 use shoal_model::io::runtime::StandaloneContainer;
@@ -468,7 +467,7 @@ impl Networking {
         match result {
             Ok((found, failed)) => {
                 let found: BTreeMap<NetworkId, ObservedNetwork> =
-                    found.into_iter().map(|found| (found.id, found)).collect_map();
+                    found.into_iter().map(|found| (found.id, found)).collect();
                 self.recreating.retain(|id| found.contains_key(id));
                 self.engine_networks = Some(found);
                 self.requests.on_response(env, failed);

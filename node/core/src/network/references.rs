@@ -4,9 +4,9 @@
 //! An address is never looked up in the DNS, so a label cannot make a node connect to anything but a replica. It is resolved
 //! with the rights of the middleware's definer, which lets an admin share one authentication service among namespaces.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use shoal_model::collections::CollectMap;
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::routes::middleware::{Middleware, MiddlewareMap};
 use shoal_model::spec::routes::rule::Request;
@@ -81,7 +81,7 @@ impl<'a> Owner<'a> {
         self,
         stored: impl Iterator<Item = &'a ServiceSpec>,
     ) -> impl Iterator<Item = &'a ServiceSpec> {
-        let mut by_name = stored.map(|spec| (&spec.name, spec)).collect_map();
+        let mut by_name: BTreeMap<_, _> = stored.map(|spec| (&spec.name, spec)).collect();
         if let Self::Service(spec) = self {
             by_name.insert(&spec.name, spec);
         }

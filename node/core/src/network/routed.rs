@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NetworkId, ServiceId};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::network::config::{Backend, DesiredNetworkConfig, ServiceRoute};
 use shoal_model::reason::decode::CLOSED_ROUTE;
 use shoal_model::spec::ServiceSpec;
@@ -69,7 +68,7 @@ pub(super) fn upstreams(config: &DesiredNetworkConfig) -> BTreeMap<String, Upstr
     middlewares
         .filter_map(Middleware::upstream)
         .map(|upstream| (upstream.route_name(), upstream.clone()))
-        .collect_map()
+        .collect()
 }
 
 /// Adds an internal route for each upstream that is a service. Packet rules and draining treat it like any other route.

@@ -1,7 +1,6 @@
 //! Tracks this node's paths to its peers, and publishes those that cross NAT, use a relay or are missing.
 
 use core::time::Duration;
-use shoal_model::collections::CollectMap;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -210,5 +209,5 @@ fn carry_over(
     peers: impl Iterator<Item = NodeId>,
     at: Instant,
 ) -> BTreeMap<NodeId, Instant> {
-    peers.map(|peer| (peer, before.get(&peer).copied().unwrap_or(at))).collect_map()
+    peers.map(|peer| (peer, before.get(&peer).copied().unwrap_or(at))).collect()
 }

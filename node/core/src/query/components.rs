@@ -7,7 +7,6 @@ use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Now, Wall};
 use serde_json::Value;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::answers::{AssetInfo, VolumeInfo, WriterTermInfo};
 use shoal_model::io::certificates::CertificateInfo;
 use shoal_model::io::command::{CommandError, Maintenance};
@@ -39,7 +38,7 @@ impl Node {
         });
         healthy
             .map(|(id, member)| (id, member.settings.name.clone().unwrap_or_else(|| member.name())))
-            .collect_map()
+            .collect()
     }
 
     /// The distance between this host's clock and the cluster's median, if it exceeds the tolerance.

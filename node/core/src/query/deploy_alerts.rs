@@ -5,7 +5,6 @@
 use std::cmp::Reverse;
 
 use membership::time::{Millis, Wall};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::notifications::{Alert, AlertKey, AlertKind, Urgency};
 use shoal_model::io::releases::{Release, ReleaseKind, ReleaseOutcome};
 
@@ -28,7 +27,7 @@ impl Node {
                 alive * 2 < all && release.outcome.is_none() && !release.is_running(now);
             release.is_deploy_or_rollback() && now.since(release.last_seen) < WINDOW && !is_unknown
         });
-        releases.sort_indirect_by_key(|release| Reverse(release.last_seen));
+        releases.sort_by_key(|release| Reverse(release.last_seen));
         releases.iter().take(MAX_EVENTS).filter_map(|release| event_of(release, now)).collect()
     }
 }

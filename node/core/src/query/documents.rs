@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::time::Wall;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::answers::{DesiredState, ServiceInfo};
 use shoal_model::io::pod::PodStatus;
 use shoal_model::reason::Reason;
@@ -165,7 +164,7 @@ impl Node {
         if with_tasks {
             found.tasks = self.tasks_of(id);
             found.pods =
-                view.pods_of(id).map(|(node, pod)| (pod.task, (node, pod.clone()))).collect_map();
+                view.pods_of(id).map(|(node, pod)| (pod.task, (node, pod.clone()))).collect();
             let live = live_endpoints(&self.env, id);
             found.endpoints = live.map(|(node, endpoint)| (node, endpoint.clone())).collect();
             let draining = found
@@ -189,7 +188,7 @@ impl Node {
                 self.task_view(id, Some(service), Some(node), task.clone(), DesiredState::Shutdown)
             }));
             let claims = view.claims().slots(id).flat_map(|(_, holders)| holders);
-            found.failures = claims.map(|(_, claim)| (claim.task.id, claim.failures)).collect_map();
+            found.failures = claims.map(|(_, claim)| (claim.task.id, claim.failures)).collect();
         }
         Some(found)
     }

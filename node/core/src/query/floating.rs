@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use membership::feature::Feature;
 use membership::member::MemberState;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::floating::{AddressInfo, Role};
 use shoal_model::io::problem::{Problem, ProblemKind, Subject};
 use shoal_model::spec::floating::{Address, AddressSpec};
@@ -16,7 +15,7 @@ use crate::view::floating::dns_records;
 impl Node {
     pub fn floating_addresses(&self) -> Vec<AddressInfo> {
         let mut specs = Vec::from_iter(&self.env.view.access().addresses);
-        specs.sort_indirect_by(|one, other| one.address.cmp(&other.address));
+        specs.sort_by(|one, other| one.address.cmp(&other.address));
         specs.into_iter().map(|spec| describe(&self.env.view, spec)).collect()
     }
 
@@ -79,8 +78,8 @@ fn describe(view: &View, spec: &AddressSpec) -> AddressInfo {
             info.ineligible.insert(name, candidacy.problem.clone().unwrap_or_default());
         }
     }
-    info.holders.sort_indirect();
-    info.standbys.sort_indirect();
+    info.holders.sort();
+    info.standbys.sort();
     info.is_served =
         !spec.is_paused && matches!(&info.holders[..], [holder] if !problems.contains_key(holder));
     let problems = holder_problem(spec, &info).into_iter().chain(group_by_text(&problems));

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::member::MemberState;
 use placement::Constraint;
-use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Phase, Slot};
 use shoal_model::spec::registry_auth::RegistryAuth;
 
@@ -83,10 +82,9 @@ impl Node {
         }
         let hosts = self.image_peers().into_iter().map(|peer| peer.id).chain([self.env.me]);
         let is_draining = |id| self.env.view.members().state(id) == Some(MemberState::Draining);
-        catalog.hosts = hosts.map(|id| (id, is_draining(id))).collect_map();
+        catalog.hosts = hosts.map(|id| (id, is_draining(id))).collect();
         let cluster = self.env.view.cluster();
-        catalog.architectures =
-            cluster.hosts().map(|host| (host.id, host.arch.clone())).collect_map();
+        catalog.architectures = cluster.hosts().map(|host| (host.id, host.arch.clone())).collect();
         Some(catalog)
     }
 

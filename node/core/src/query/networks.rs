@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use membership::id::{Incarnation, NetworkId, NodeId, ServiceId, TaskId};
 use membership::time::Wall;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::encryption::OverlayTransport;
 use shoal_model::spec::json::LazySpec;
@@ -180,7 +179,7 @@ impl Node {
             let on = endpoint.addresses.iter().find(|(id, _)| *id == network.id)?;
             Some((endpoint.task, (node, on.1)))
         });
-        tasks.collect_map()
+        tasks.collect()
     }
 
     /// Describes a network without its addresses.

@@ -4,7 +4,6 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::{Now, Wall};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::notifications::{
     AlertSnapshot, DeliveryFailure, DeliveryLog, NotificationTarget, Silence, Urgency,
 };
@@ -19,7 +18,7 @@ impl Node {
     pub fn notification_targets(&self) -> Vec<(NotificationTarget, DeliveryLog)> {
         let registers = self.env.view.registers();
         let mut targets = read_targets(registers);
-        targets.sort_indirect_by(|a, b| a.settings.name.cmp(&b.settings.name));
+        targets.sort_by(|a, b| a.settings.name.cmp(&b.settings.name));
         let logs = Vec::from_iter(targets.iter().map(|target| read_log(registers, target.id)));
         targets.into_iter().zip(logs).collect()
     }
@@ -28,7 +27,7 @@ impl Node {
     pub fn silences(&self, now: Wall) -> Vec<Silence> {
         let mut silences = read_silences(self.env.view.registers());
         silences.retain(|silence| silence.until > now);
-        silences.sort_indirect_by(|a, b| a.subject.cmp(&b.subject));
+        silences.sort_by(|a, b| a.subject.cmp(&b.subject));
         silences
     }
 
@@ -99,7 +98,7 @@ impl Node {
                     .as_ref()
                     .is_some_and(|profile| profile.supports(Feature::Notifications))
         }));
-        senders.sort_indirect_by_key(|(id, member)| (member.state == MemberState::Unstable, *id));
+        senders.sort_by_key(|(id, member)| (member.state == MemberState::Unstable, *id));
         senders.into_iter().map(|(id, _)| id).collect()
     }
 }

@@ -4,7 +4,6 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Now, Wall};
-use shoal_model::collections::IndirectSort;
 use shoal_model::durations::format_age;
 use shoal_model::io::answers::{DesiredState, TaskInfo};
 use shoal_model::io::notifications::Urgency;
@@ -225,7 +224,7 @@ impl Node {
             (has_failed(task.state()) || task.state() == TaskState::Complete)
                 && task.iteration >= iteration.checked_sub(1)
         });
-        tasks.sort_indirect_by_key(|task| task.status.since);
+        tasks.sort_by_key(|task| task.status.since);
         let [.., before, last] = tasks.as_slice() else { return None };
         (has_failed(before.state()) && has_failed(last.state()))
             .then(|| format!("the job keeps failing{}", self.cause(last)))

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use membership::time::{Now, Wall};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::certificates::CertificateInfo;
 use shoal_model::io::problem::{Listing, Problem, ProblemKind};
 
@@ -115,7 +114,7 @@ impl Node {
                 outage.detail = self.check_output(outage.subject.name());
             }
         }
-        outages.sort_indirect_by(Problem::compare);
+        outages.sort_by(Problem::compare);
         outages
     }
 }

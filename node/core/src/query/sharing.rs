@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use membership::id::{NodeId, ServiceId};
 use membership::time::Wall;
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::status::NamespaceUsage;
 use shoal_model::slot::Slot;
 use shoal_model::spec::sharing::parse_priority;
@@ -24,13 +23,14 @@ impl Node {
     /// The slots whose last ended task was preempted, with its host and the reason.
     pub(super) fn preempted_slots(&self, id: ServiceId) -> BTreeMap<Slot, (NodeId, String)> {
         let mut ended = Vec::from_iter(self.ended_tasks(id));
-        ended.sort_indirect_by_key(|(_, task)| task.created);
-        let last = ended.into_iter().map(|(node, task)| (task.slot, (node, task))).collect_map();
+        ended.sort_by_key(|(_, task)| task.created);
+        let last: BTreeMap<_, _> =
+            ended.into_iter().map(|(node, task)| (task.slot, (node, task))).collect();
         last.into_iter()
             .filter_map(|(slot, (node, task))| {
                 Some((slot, (node, preemption_reason(task)?.to_string())))
             })
-            .collect_map()
+            .collect()
     }
 
     /// Describes the hosts that are queued to drain, and those whose turn has begun and which an operator must

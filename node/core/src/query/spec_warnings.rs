@@ -2,7 +2,6 @@
 //! as long as they apply.
 
 use membership::time::{Millis, Wall};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::problem::{Problem, ProblemKind};
 use shoal_model::reason::{Reason, Remark};
 use shoal_model::spec::deployment::Deployment;
@@ -35,7 +34,7 @@ impl Node {
     pub fn spec_warnings(&self, wall: Wall) -> Vec<Problem> {
         let mut services: Vec<&Service> =
             self.env.view.services().iter().filter(|service| service.origin.is_none()).collect();
-        services.sort_indirect_by_key(|service| service.name());
+        services.sort_by_key(|service| service.name());
         let mut warnings = Vec::new();
         for service in &services {
             let spec = &service.submitted;

@@ -7,7 +7,6 @@ use membership::member::MemberState;
 use membership::record::Record;
 use membership::time::Wall;
 use serde_json::{Value, json};
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::{ServiceInfo, VolumeInfo};
 use shoal_model::spec::template;
 
@@ -178,13 +177,11 @@ impl Node {
             }
         };
         let mut copies: Vec<_> = conflict_copies::with_discarded(registers).map(copy).collect();
-        copies.sort_indirect_by(|a, b| {
-            (&a.volume, a.created, a.id).cmp(&(&b.volume, b.created, b.id))
-        });
+        copies.sort_by(|a, b| (&a.volume, a.created, a.id).cmp(&(&b.volume, b.created, b.id)));
         VolumeCatalog {
             writers: terms
                 .map(|term| (term.volume.clone(), self.volume_host(term.writer)))
-                .collect_map(),
+                .collect(),
             mounts: self.service_mounts(),
             shared: volumes::all(registers),
             conflict_copies: copies,

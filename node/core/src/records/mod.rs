@@ -21,7 +21,6 @@ use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::{Instant, Now, Wall};
 use serde::Serialize;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::command::{CommandError, CommandErrorKind, invalid, refused};
 use shoal_model::io::{Effect, Notice, PersistId};
 use shoal_model::slot::{SlotId, TemplateId};
@@ -342,7 +341,8 @@ impl Records {
         if self.writes.busy() {
             return;
         }
-        let overwritten = removals::overwritten(env.view.registers()).into_iter().collect_map();
+        let overwritten: BTreeMap<_, _> =
+            removals::overwritten(env.view.registers()).into_iter().collect();
         for (id, removal) in overwritten {
             self.write_own(env, peers, Kind::Admission, id.0, &removal, now);
         }

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use placement::{Holder, next_pull};
-use shoal_model::collections::IndirectSort;
 use shoal_model::slot::{Slot, SlotGaps};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::scale::Metric;
@@ -97,7 +96,7 @@ impl<'a> BusySlots<'a> {
             return gaps.resized(*replicas, count);
         }
         let mut slots: Vec<u32> = gaps.slots(*replicas).collect();
-        slots.sort_indirect_by_key(|slot| !self.busy.contains(slot));
+        slots.sort_by_key(|slot| !self.busy.contains(slot));
         SlotGaps::between(&slots.into_iter().take(count as usize).collect())
     }
 }

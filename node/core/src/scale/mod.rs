@@ -22,7 +22,6 @@ use membership::id::{NodeId, ServiceId, TaskId};
 use membership::message::{Activity, Message, Reading};
 use membership::record::{Key, Kind};
 use membership::time::{Instant, Millis, Now, Wall};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::{Effect, MeasureRequest, Measured};
 use shoal_model::slot::{Phase, Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
@@ -268,7 +267,7 @@ impl Scaling {
         activity.retain(|slot, (at, _)| {
             spec.gaps.has_slot(spec.replicas, *slot) && now.at.since(*at) <= READING_TTL
         });
-        activity.iter().map(|(slot, (_, level))| (*slot, *level)).collect_map()
+        activity.iter().map(|(slot, (_, level))| (*slot, *level)).collect()
     }
 
     /// On the coordinator, sends a service's activity to the target of the next rebalancing move. On that target, allows

@@ -15,7 +15,6 @@ use membership::feature::Feature;
 use membership::id::{NodeId, TaskId};
 use membership::message::Message;
 use membership::time::{Instant, Millis};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::{BusyReplicas, Effect};
 
@@ -109,7 +108,7 @@ impl DrainReporter {
     ) {
         let waiting = std::mem::take(&mut self.waiting_owners);
         let mut reports: BTreeMap<NodeId, Vec<TaskId>> =
-            waiting.into_iter().map(|owner| (owner, Vec::new())).collect_map();
+            waiting.into_iter().map(|owner| (owner, Vec::new())).collect();
         for (address, replica) in &mut self.draining {
             if busy.in_rules.contains(address) {
                 replica.note_in_rules(env.me, at);

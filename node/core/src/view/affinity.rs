@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::{NodeId, ServiceId};
 use placement::host::DEDICATED;
 use placement::{Cluster, Constraint, Host, MaxPerNode, Neighbors, Request};
-use shoal_model::collections::IndirectSort;
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::sharing::refers_to;
 
@@ -127,7 +126,7 @@ fn resolve(services: &Services) -> BTreeMap<ServiceId, Relations> {
     let mut defining_services =
         Vec::from_iter(services.index().with_affinity.iter().filter_map(|id| services.get(*id)));
     // The oldest service is resolved first, so that a cycle is broken at its youngest member.
-    defining_services.sort_indirect_by_key(|service| (service.created, service.id));
+    defining_services.sort_by_key(|service| (service.created, service.id));
     for service in defining_services {
         let (Some(spec), Some(definer)) = (service.active(), original(service)) else { continue };
         for affinity in &spec.affinities {

@@ -10,7 +10,6 @@ use membership::member::{Health, MemberState, Profile};
 use membership::record::Record;
 use membership::registers::Registers;
 use membership::time::{Instant, Millis, Now};
-use shoal_model::collections::CollectMap;
 use shoal_model::settings::Settings;
 use shoal_model::timing::{FenceTimeouts, TimingProfile};
 
@@ -224,7 +223,7 @@ impl Membership {
             .iter()
             .filter(|(_, member)| member.belongs())
             .map(|(id, member)| (id, member.incarnation))
-            .collect_map();
+            .collect();
         self.aggregator.set_members(&incarnations);
         // A restricted host is not trusted to judge others: it is probed, but observes no member.
         let restricted_hosts = self.members.iter().filter(|(_, member)| member.pool.is_some());

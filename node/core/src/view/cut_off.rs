@@ -6,7 +6,6 @@
 use membership::id::NodeId;
 use membership::paths::redial::newcomer_delay;
 use membership::time::{Instant, Millis};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::network::encryption::is_private;
 use shoal_model::io::paths::Obstacle;
 
@@ -46,7 +45,7 @@ impl View {
             pending.extend(reached_members.filter(connects_others));
         }
         let mut names = Vec::from_iter(unreached.into_iter().map(|id| self.node_name(id)));
-        names.sort_indirect();
+        names.sort();
         names
     }
 

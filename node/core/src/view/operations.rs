@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use membership::time::Wall;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::operations::{Operation, OperationRecord};
 
 use crate::desired::operations::read_operations;
@@ -56,7 +55,7 @@ impl View {
             services.filter(|service| service.active().is_some_and(|spec| spec.replicas == 0));
         idle.filter_map(|service| operation.stopped.get_key_value(service.name()))
             .map(|(name, count)| (name.clone(), *count))
-            .collect_map()
+            .collect()
     }
 
     /// Whether the record is of a restore that keeps its services from running. An operator who starts all services that an

@@ -16,7 +16,6 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::{Fingerprint, MemberState};
 use membership::time::Millis;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::network::encryption::is_private;
 use shoal_model::io::paths::{Obstacle, PathReport};
 
@@ -169,7 +168,7 @@ impl View {
 
     fn pair_warning(&self, pair: [NodeId; 2]) -> String {
         let mut names = pair.map(|id| self.node_name(id));
-        names.sort_indirect();
+        names.sort();
         let alternative = if pair.iter().any(|id| self.pool_of(*id).is_some()) {
             "; restricted hosts cannot use relays"
         } else if pair.iter().any(|id| self.lacks_relays(*id)) {

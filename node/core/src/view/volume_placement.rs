@@ -11,7 +11,6 @@ use placement::{
     Accepts, Closed, Cluster, Holder, Pull, Request, eligible, misplaced, next_pull,
     next_stateful_move,
 };
-use shoal_model::collections::CollectMap;
 use shoal_model::reason::Obstacle;
 use shoal_model::slot::{Phase, Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
@@ -287,7 +286,7 @@ impl View {
                     Slot::Node(_) => None,
                 };
                 let holders: BTreeMap<u32, Holder> =
-                    occupancy.best_holders().filter_map(holder).collect_map();
+                    occupancy.best_holders().filter_map(holder).collect();
                 let mut request = desired.request.clone();
                 if !needs_data {
                     self.ignore_data(service, &mut request);

@@ -8,7 +8,6 @@ use membership::id::NodeId;
 use membership::member::{MemberState, Profile};
 use membership::time::Instant;
 use placement::Constraint;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::problem::{Problem, ProblemKind, Subject, decode};
 use shoal_model::spec::volumes::COPIES;
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
@@ -139,7 +138,7 @@ impl View {
         // Removal is final, so it is suggested only for members that have been down for longer than a reboot takes.
         let last_resort = if down_members.iter().all(|id| self.members().is_long_down(*id, at)) {
             let mut names = Vec::from_iter(down_members.iter().map(|id| self.node_reference(*id)));
-            names.sort_indirect();
+            names.sort();
             format!("run `shoal node rm {}`", names.join(" "))
         } else {
             "see \"Something is down\" in the manual".to_owned()

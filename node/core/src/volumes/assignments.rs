@@ -7,7 +7,6 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Millis;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::Effect;
 use shoal_model::io::volumes::{Labels, PromotionRequest, Takeover, VolumeAssignment, VolumeRole};
 use shoal_model::slot::SlotId;
@@ -124,7 +123,7 @@ impl Volumes {
                 .rechecking
                 .iter()
                 .map(|volume| (volume.clone(), self.last_recheck))
-                .collect_map(),
+                .collect(),
             promotions,
             suspects: self.suspects_before_lease(env, tasks),
         }

@@ -20,7 +20,6 @@ use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::{Instant, Millis, Now};
 use placement::{Accepts, Closed, Cluster, misplaced, race};
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::Availability;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
@@ -125,7 +124,7 @@ impl Volumes {
             .filter(|(_, member)| member.is_member() && member.state == MemberState::Down)
             .map(|(id, member)| (id, member.since))
             .filter(|(_, since)| now.at < *since + grace)
-            .collect_map();
+            .collect();
         let is_small = self.small.get(&term.volume) == Some(&term.epoch);
         let patience = if is_small { SMALL_STANDBY_DOWN_GRACE } else { grace };
         let overdue = away.iter().filter(|(_, since)| now.at >= **since + patience);
@@ -157,7 +156,7 @@ impl Volumes {
         let candidates = StandbyCandidates {
             paused: open.iter().chain(away.keys()).copied().filter(is_paused).collect(),
             drained: term.copies.iter().copied().filter(is_drained).collect(),
-            unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect_map(),
+            unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect(),
             target: target.or(anchor_standby).or_else(|| rebalancing_target(env, slot_id, now)),
             open,
             full,
@@ -193,7 +192,7 @@ pub(super) fn likely_former_standbys(
         .map(|host| host.id)
         .filter(|id| *id != env.me && !known.contains(id) && env.view.members().holds_claims(*id));
     let mut others: Vec<NodeId> = others.filter(|id| !env.view.is_foreign(*id)).collect();
-    others.sort_indirect_by_key(|id| race(slot_id.service, index, *id, weight_of(cluster, *id)));
+    others.sort_by_key(|id| race(slot_id.service, index, *id, weight_of(cluster, *id)));
     others.truncate(MAX_POLLED_MEMBERS);
     others
 }

@@ -10,7 +10,6 @@ use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::{Millis, Now};
 use placement::misplaced;
-use shoal_model::collections::IndirectSort;
 use shoal_model::slot::{Phase, Slot, SlotId};
 
 use crate::desired::writer_terms::WriterTerm;
@@ -98,7 +97,7 @@ impl VolumeReconciler<'_> {
         let mut free = Vec::from_iter(&eligible_standbys(view, first) - &copies);
         // Both ids are hashes, so this spreads the volumes over the hosts.
         let key = WriterTerm::key(&first.volume).id;
-        free.sort_indirect_by_key(|id| id.0 ^ key);
+        free.sort_by_key(|id| id.0 ^ key);
         copies.extend(free.into_iter().take(needed));
         if copies == first.copies || !self.is_term_current(&first.volume, now) {
             return;

@@ -30,7 +30,6 @@ use membership::feature::Feature;
 use membership::id::{NodeId, TaskId};
 use membership::message::{Message, VolumeLeaseRequest};
 use membership::time::{Instant, Millis, Now};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::Effect;
 use shoal_model::io::volumes::{Lease, Leases};
 use shoal_model::slot::SlotId;
@@ -399,7 +398,7 @@ impl VolumeReconciler<'_> {
             used.is_fenced || used.is_claimed && self.volumes.is_about_to_fence(self.env, volume)
         });
         let needed: NeededLeases =
-            fenced.map(|(volume, used)| (WriterTerm::key(volume).id, used.epoch)).collect_map();
+            fenced.map(|(volume, used)| (WriterTerm::key(volume).id, used.epoch)).collect();
         let change = self.volumes.leases.own.set_needed(&needed, self.env.view.members(), now.at);
         if is_due || change.has_new || !change.released.is_empty() {
             self.request_leases(&needed, &change.released, now.at);
@@ -430,7 +429,7 @@ impl VolumeReconciler<'_> {
             let lease = self.volumes.lease_for(&self.env.view, &volume, used);
             (volume, lease)
         };
-        let mut leases: Leases = uses.into_iter().map(lease).collect_map();
+        let mut leases: Leases = uses.into_iter().map(lease).collect();
         leases.extend(stop_deadline.map(|lease| (STOP_DEADLINE.to_owned(), lease)));
         if leases != *self.volumes.leases.last_reported {
             self.volumes.leases.last_reported = Arc::new(leases);
@@ -499,5 +498,5 @@ fn named_volumes(view: &View, slot_id: SlotId) -> Mounts {
         let is_fenced = service.active().is_some_and(|spec| needs_lease(view, &volume, spec));
         (volume, is_fenced)
     };
-    service.volumes_of(slot_id.slot).into_iter().map(mount).collect_map()
+    service.volumes_of(slot_id.slot).into_iter().map(mount).collect()
 }

@@ -31,7 +31,6 @@ use membership::id::{NodeId, TaskId};
 use membership::member::MemberState;
 use membership::record::Key;
 use membership::time::{Instant, Millis, Now, Wall};
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::WriterTermInfo;
 use shoal_model::io::volumes::VolumeAssignments;
 use shoal_model::reason::{Obstacle, Reason, Stop, Wait};
@@ -289,7 +288,7 @@ impl Volumes {
                 .iter()
                 .filter(is_member)
                 .map(|id| (*id, view.node_name(*id)))
-                .collect_map(),
+                .collect(),
             restoring: is_restoring(term),
             in_sync: term.in_sync.clone(),
             usable: term.in_sync.iter().copied().filter(is_up).collect(),
@@ -307,7 +306,7 @@ impl Volumes {
             volume: term.volume.clone(),
         };
         let mut all: Vec<WriterTermInfo> = view.writer_terms().iter().map(info).collect();
-        all.sort_indirect_by(|one, other| one.volume.cmp(&other.volume));
+        all.sort_by(|one, other| one.volume.cmp(&other.volume));
         all
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::hosts::{CapacityQuery, CapacityReport};
 use shoal_model::slot::Slot;
 
@@ -106,7 +105,7 @@ impl Snapshot {
         let of = |node: &NodeId| held.get(node).copied().unwrap_or_default();
         let mut candidates: Vec<NodeId> =
             removable.iter().copied().filter(|node| !of(node).1).collect();
-        candidates.sort_indirect_by_key(|node| of(node).0);
+        candidates.sort_by_key(|node| of(node).0);
         candidates.into_iter().take(MAX_REMOVAL_CANDIDATES).find(|node| {
             self.what_if(&[PlanChange::Drain(*node)]).is_ok_and(|plan| {
                 let (pending, already) = plan.pending();

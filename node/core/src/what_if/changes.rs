@@ -7,7 +7,6 @@ use membership::id::{NodeId, ServiceId};
 use membership::member::{MemberState, Resources};
 use placement::host::DISK_FULL;
 use placement::{Accepts, Closed, Host};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::Availability;
 use shoal_model::spec::{MAX_JOB_SLOTS, MAX_REPLICAS};
 
@@ -142,7 +141,7 @@ impl Snapshot {
         for claims in self.services.values_mut().flat_map(|service| service.claims.values_mut()) {
             claims.iter_mut().filter(|claim| claim.node == node).for_each(|gone| gone.live = false);
             // The first claim on a slot is taken as its holder, so the live ones must come first.
-            claims.sort_indirect_by_key(|claim| !claim.live);
+            claims.sort_by_key(|claim| !claim.live);
         }
         Ok(())
     }

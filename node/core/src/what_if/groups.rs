@@ -7,7 +7,6 @@ use placement::{
     Cluster, Holder, PlannedChanges, RebalanceMove, Refusal, ReplicaClaims, Request, ServiceLayout,
     misplaced, plan_what_if,
 };
-use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Slot, SlotId};
 
 use crate::desired::groups::ReplicationGroup;
@@ -71,7 +70,7 @@ pub(super) fn snapshot_volume_roles(view: &View, service: &Service) -> VolumeRol
     };
     let slots = service.grouped_slots();
     let roles: BTreeMap<u32, GroupRole> =
-        slots.filter_map(|(index, group)| Some((index, role(index, group)?))).collect_map();
+        slots.filter_map(|(index, group)| Some((index, role(index, group)?))).collect();
     let moves = view.occupancy(service.id).is_some_and(|occupancy| occupancy.desired.movable);
     VolumeRoles {
         is_pinned: !roles.is_empty() && !moves,

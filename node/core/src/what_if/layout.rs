@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::ServiceId;
 use placement::{Cluster, Refusal, ReplicaClaims, ServiceLayout};
-use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Phase, Slot};
 use shoal_model::spec::Mode;
 
@@ -114,6 +113,6 @@ impl Snapshot {
             })
         };
         let layouts = self.services.iter();
-        layouts.filter_map(|(id, service)| Some((*id, work(service)?))).collect_map()
+        layouts.filter_map(|(id, service)| Some((*id, work(service)?))).collect()
     }
 }

@@ -46,7 +46,6 @@ use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
 use membership::time::{Millis, Wall};
 use placement::{Cluster, Holder, Host, Request, race};
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::Availability;
 use shoal_model::reason::Reason;
 use shoal_model::slot::{Claim, Epoch, Phase, Slot, SlotGaps};
@@ -215,7 +214,7 @@ pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
             };
             (id, member)
         })
-        .collect_map();
+        .collect();
     let mut snapshot = Snapshot {
         me: env.me,
         members,
@@ -240,7 +239,7 @@ pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
         .services()
         .iter()
         .map(|service| (service.id, snapshot_service(env, peers, store, service, &cluster)))
-        .collect_map();
+        .collect();
     snapshot
 }
 
@@ -311,7 +310,7 @@ fn snapshot_service(
             strength(claim, *node, race(service.id, index, *node, weight_of(cluster, *node)))
         });
         let best = best.map(|(node, _)| *node);
-        all.sort_indirect_by_key(|(node, _)| (Reverse(Some(*node) == best), !live(*node), *node));
+        all.sort_by_key(|(node, _)| (Reverse(Some(*node) == best), !live(*node), *node));
         let to_snapshot = |(node, claim): (NodeId, &Claim)| claim_snapshot(node, live(node), claim);
         (slot, all.into_iter().map(to_snapshot).collect())
     });
@@ -456,6 +455,6 @@ impl ServiceSnapshot {
                 Slot::Node(_) => None,
             })
             .filter(|(_, claims)| !claims.is_empty())
-            .collect_map()
+            .collect()
     }
 }

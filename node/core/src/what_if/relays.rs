@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use membership::id::NodeId;
-use shoal_model::collections::IndirectSort;
 
 use crate::what_if::{PlanChange, Snapshot};
 
@@ -53,7 +52,7 @@ impl Snapshot {
                 ));
             }
         }
-        notes.sort_indirect();
+        notes.sort();
         if notes.len() > MAX_PAIR_NOTES {
             let more = notes.split_off(MAX_PAIR_NOTES).len();
             notes.push(format!("{more} more pairs of members would lose their connection"));
@@ -70,7 +69,7 @@ impl Snapshot {
 
     fn sorted_names(&self, members: &[NodeId]) -> Vec<String> {
         let mut names = Vec::from_iter(members.iter().map(|id| self.name(*id)));
-        names.sort_indirect();
+        names.sort();
         names
     }
 }

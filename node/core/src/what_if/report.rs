@@ -7,7 +7,6 @@ use membership::member::{MemberState, Resources};
 use placement::{
     Cluster, Load, PlannedChanges, RebalanceMove, ReplicaClaims, ServiceLayout, plan_rebalance,
 };
-use shoal_model::collections::IndirectSort;
 use shoal_model::slot::Slot;
 use shoal_model::spec::Partition;
 
@@ -70,7 +69,7 @@ pub(super) fn compare(before: &Snapshot, after: Snapshot, changes: &[PlanChange]
             forecast
         })
         .collect();
-    services.sort_indirect_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    services.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     let hosts = this.hosts([&before.cluster(), &immediate.0, &cluster]);
     let moving = services.iter().filter(|service| !service.global && !service.moves.is_empty());
     let notes = this.notes(changes, moving.count(), &rebalance_moves, rebalancing.err());
@@ -219,7 +218,7 @@ impl Comparison<'_> {
                 backups: Vec::new(),
             });
         }
-        forecast.moves.sort_indirect_by_key(|one| one.slot);
+        forecast.moves.sort_by_key(|one| one.slot);
     }
 
     /// Adds the slots that no host could take, or that may not start without a majority.
@@ -277,7 +276,7 @@ impl Comparison<'_> {
                 reason: barred.clone(),
             });
         }
-        forecast.pending.sort_indirect_by_key(|waiting| waiting.slot);
+        forecast.pending.sort_by_key(|waiting| waiting.slot);
     }
 
     /// Adds the starts and stops of a global service, whose tasks never move.
@@ -355,7 +354,7 @@ impl Comparison<'_> {
             forecast.stops.retain(|stop| stop.slot != *slot);
             forecast.stops.push(PredictedStop { slot: *slot, node: holder.node, reason });
         }
-        forecast.stops.sort_indirect_by_key(|stop| stop.slot);
+        forecast.stops.sort_by_key(|stop| stop.slot);
     }
 
     /// Describes the unreplicated data that moving replicas leave behind.
@@ -458,7 +457,7 @@ impl Comparison<'_> {
                 })
             })
             .collect();
-        hosts.sort_indirect_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+        hosts.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         hosts
     }
 

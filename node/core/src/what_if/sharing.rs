@@ -6,7 +6,6 @@ use membership::id::{NodeId, ServiceId};
 use placement::{
     Cluster, Holder, PlannedChanges, ReplicaClaims, ServiceLayout, plan_what_if_in_order,
 };
-use shoal_model::collections::IndirectSort;
 use shoal_model::reason::Reason;
 use shoal_model::slot::{Slot, SlotId};
 
@@ -108,7 +107,7 @@ impl Snapshot {
             // Services whose next slot exceeds their quota go to the end of the queue.
             entries.push(((next >= ranks.first_excess(*id), ranks.order(*id, next)), entry));
         }
-        entries.sort_indirect_by_key(|(key, _)| *key);
+        entries.sort_by_key(|(key, _)| *key);
         entries.into_iter().map(|(_, entry)| entry).collect()
     }
 
@@ -200,7 +199,7 @@ impl Snapshot {
         let mut waiting = Vec::from_iter(waiting.filter_map(|(id, forecast)| {
             Some((ranks.order(*id, *forecast.pending.keys().next()?), layouts.get(id)?, forecast))
         }));
-        waiting.sort_indirect_by_key(|(order, ..)| *order);
+        waiting.sort_by_key(|(order, ..)| *order);
         for (_, layout, changes) in waiting {
             let (request, mut holds) = (&layout.request, BTreeMap::new());
             held(layout).for_each(|(_, node)| *holds.entry(node).or_default() += 1);

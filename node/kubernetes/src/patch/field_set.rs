@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use shoal_model::collections::CollectMap;
 
 use super::{arrange, has_duplicates, key_of};
 use crate::json::Json;
@@ -117,14 +116,14 @@ impl Place {
         let Some([old, new]) = self.parts_of_both([before, after]) else {
             return Some(FieldSet::default());
         };
-        let written = new
+        let written: BTreeMap<_, _> = new
             .into_iter()
             .filter_map(|(name, value)| {
                 let inner =
                     self.child(&name).written(old.get(&name).unwrap_or(&&Value::Null), value)?;
                 Some((name, inner))
             })
-            .collect_map();
+            .collect();
         (before.is_null() || !written.is_empty()).then_some(FieldSet(written))
     }
 

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use json_patch::{Patch, PatchOperation};
 use serde_json::Value;
-use shoal_model::collections::IndirectSort;
 
 pub(crate) use ownership::{Applied, KUBECTL, LAST_APPLIED, Owners};
 
@@ -106,7 +105,7 @@ fn arrange(items: Vec<Value>, keys: &[&str], order: &[String], before: &[String]
     let before = positions(before);
     let keyed = items.into_iter().map(|item| (key_of(&item, keys), item));
     let (mut named, others): (Vec<_>, Vec<_>) = keyed.partition(|(key, _)| order.contains_key(key));
-    named.sort_indirect_by_key(|(key, _)| order.get(key).copied());
+    named.sort_by_key(|(key, _)| order.get(key).copied());
     let mut others = others.into_iter().peekable();
     let mut arranged = Vec::new();
     for (key, item) in named {

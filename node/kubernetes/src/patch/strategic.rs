@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
-use shoal_model::collections::CollectMap;
 
 use super::{arrange, key_of};
 use crate::json::{Json, plain};
@@ -83,7 +82,7 @@ fn merge_list(
     let changes = Vec::from_iter(changes.iter().filter(|change| !replaces(change)));
     // One port number may be listed for two protocols. An item is found by all its keys first.
     let index = |keys: &[&str]| -> BTreeMap<String, usize> {
-        items.iter().enumerate().map(|(at, item)| (key_of(item, keys), at)).rev().collect_map()
+        items.iter().enumerate().map(|(at, item)| (key_of(item, keys), at)).rev().collect()
     };
     let exact = index(&field.keys);
     let mut first = index(keys);

@@ -2,7 +2,6 @@
 
 use membership::time::Millis;
 use serde_json::Value;
-use shoal_model::collections::IndirectSort;
 use shoal_model::spec::MAX_REPLICAS;
 use shoal_model::spec::document::{Autoscaler, TargetLoad};
 
@@ -33,7 +32,7 @@ pub(super) fn autoscaler(object: &Value, findings: &mut Findings) -> Autoscaler 
         );
     }
     let mut metrics = each("spec", "metrics", spec["metrics"].items());
-    metrics.sort_indirect_by_key(|(_, metric)| metric["resource"]["name"] != "cpu");
+    metrics.sort_by_key(|(_, metric)| metric["resource"]["name"] != "cpu");
     metrics.iter().skip(1).for_each(|(path, _)| {
         findings.ignore(path, "a workload scales by one metric, preferably cpu")
     });

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use shoal_model::collections::CollectMap;
 use shoal_model::slot::Protocol;
 use shoal_model::spec::document::{Endpoint, EndpointPort, Target};
 use shoal_model::spec::networks::DYNAMIC_PORTS;
@@ -24,7 +23,7 @@ pub(super) fn endpoint(object: &Value, context: &Context, findings: &mut Finding
         name: format!("{}.{namespace}.svc.{DOMAIN}", object.name()),
         selector: labels
             .map(|(key, value)| (names::pod_label(namespace, key), value.text().to_owned()))
-            .collect_map(),
+            .collect(),
         hostname: spec["selector"][POD_NAME].as_str().map(str::to_owned),
         is_headless,
         address: spec["clusterIP"].text().parse().ok(),

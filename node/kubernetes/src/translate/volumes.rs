@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use shoal_model::collections::CollectMap;
 use shoal_model::spec::composition::{
     Composition, Directory, Entry, HIDDEN, Mount, MountSource, is_relative,
 };
@@ -242,7 +241,7 @@ impl<'a> Volumes<'a> {
                 Volume::Engine { name: None, whole, .. } => Some((whole.clone()?, *size)),
                 _ => None,
             });
-        paths.collect_map()
+        paths.collect()
     }
 
     /// Adds the engine's volumes to the main container's mounts.

@@ -1,9 +1,8 @@
 //! A workload, as a service spec: its mode, its updates and its labels.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use shoal_model::collections::CollectMap;
 use shoal_model::spec::logs::KEEP_LABEL;
 use shoal_model::spec::schema::{StringMap, SubmittedSpec};
 use shoal_model::spec::sharing::PRIORITY_LABEL;
@@ -201,9 +200,9 @@ fn labels(pod: &Pod, kind: &str, replicas: u64, findings: &mut Findings) -> Stri
     let Pod { workload, namespace, context, .. } = pod;
     let Manifest { metadata, spec, template, .. } = workload;
     let of_pods = template.metadata.labels.entries();
-    let mut labels = of_pods
+    let mut labels: BTreeMap<_, _> = of_pods
         .map(|(key, value)| (names::pod_label(namespace, key), value.text().to_owned()))
-        .collect_map();
+        .collect();
     let mut set = |name: &str, value: &str| drop(labels.insert(name.to_owned(), value.to_owned()));
     set(names::OBJECT_LABEL, &format!("{}/{}", kind.to_lowercase(), metadata.name));
     // Of several ports with one name, the first wins, so it is set last.

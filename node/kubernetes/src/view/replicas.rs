@@ -11,7 +11,6 @@ use std::ops::Range;
 use membership::id::{NodeId, TaskId};
 use membership::time::Wall;
 use shoal_core::view::networks::EndpointPhase;
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::{DesiredState, TaskInfo};
 use shoal_model::reason::{Reason, Wait};
 use shoal_model::slot::{Slot, TaskState, TaskStatus};
@@ -152,12 +151,8 @@ impl Workload {
 
     pub(super) fn replicas(&self) -> Vec<Replica<'_>> {
         let Some(current) = self.stored.revisions.last() else { return Vec::new() };
-        let endpoints = self
-            .service
-            .endpoints
-            .iter()
-            .map(|(_, endpoint)| (endpoint.task, endpoint))
-            .collect_map();
+        let endpoints: BTreeMap<_, _> =
+            self.service.endpoints.iter().map(|(_, endpoint)| (endpoint.task, endpoint)).collect();
         let mut replicas = Vec::new();
         for (slot, tasks) in self.tasks_by_slot() {
             let desired = tasks.iter().filter(|task| task.desired <= DesiredState::Complete);
@@ -189,9 +184,9 @@ impl Workload {
             .endpoints
             .iter()
             .filter(|(_, endpoint)| endpoint.phase == EndpointPhase::Draining);
-        let stopping = stopping
+        let stopping: BTreeMap<_, _> = stopping
             .map(|(node, endpoint)| ((Some(*node), endpoint.slot), endpoint.task))
-            .collect_map();
+            .collect();
         let reuses_names = matches!(self.manifest.kind, Kind::StatefulSet | Kind::DaemonSet);
         for replica in &mut replicas {
             // In a stop-first update the claim shows the new task, but the name belongs to the old pod until that is gone.
@@ -257,7 +252,7 @@ impl Workload {
         tasks.for_each(|task| by_slot.entry(task.slot()).or_default().push(task));
         by_slot
             .values_mut()
-            .for_each(|tasks| tasks.sort_indirect_by_key(|task| (task.status.created, task.id())));
+            .for_each(|tasks| tasks.sort_by_key(|task| (task.status.created, task.id())));
         by_slot
     }
 

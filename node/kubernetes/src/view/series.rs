@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde_json::Value;
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::MemberInfo;
 
 use super::replicas::Replica;
@@ -151,7 +150,7 @@ impl<'a> Source<'a> {
             (Self::Member(member), _) => of_objects(nodes::metrics(member, state)),
             (Self::BuiltIn(object), _) => of_objects([object]),
         };
-        all.sort_indirect_by(|one, other| one.start().cmp(&other.start()));
+        all.sort_by(|one, other| one.start().cmp(&other.start()));
         all
     }
 }

@@ -14,7 +14,6 @@ use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 
 use super::role::Grant;
-use crate::collections::IndirectSort;
 use crate::spec::files::RedactedBytes;
 
 /// Maximum number of accounts, grants and credentials ever issued. A revocation that lists all must fit into a record.
@@ -152,8 +151,8 @@ impl Users {
         }
         users
             .authorities
-            .sort_indirect_by(|a, b| (a.serial, &a.certificate).cmp(&(b.serial, &b.certificate)));
-        issues.sort_indirect_by_key(|(id, issue)| (issue.serial, *id));
+            .sort_by(|a, b| (a.serial, &a.certificate).cmp(&(b.serial, &b.certificate)));
+        issues.sort_by_key(|(id, issue)| (issue.serial, *id));
         users.issued = issues.len();
         users.last_serial = issues.last().map_or(0, |(_, issue)| issue.serial);
         for (id, Issue { issuer, item, .. }) in issues {

@@ -8,7 +8,6 @@ use membership::record::Digest;
 use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
 
-use crate::collections::IndirectSort;
 use crate::slot::truncate_middle;
 
 /// With this limit an event fits into a peer request, and a page of events into a response.
@@ -213,7 +212,7 @@ impl Event {
             }
         }
         let mut distinct = Vec::from_iter(by_id.into_values());
-        distinct.sort_indirect_by_key(|(position, event)| (event.time, *position));
+        distinct.sort_by_key(|(position, event)| (event.time, *position));
         let mut merged: Vec<Self> = Vec::new();
         for (_, event) in distinct {
             let mut recent = merged.iter_mut().rev().take_while(|kept| {

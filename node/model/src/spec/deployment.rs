@@ -7,7 +7,6 @@ use super::endpoints::{self, SelectorEndpoint};
 use super::lifecycle::{Labels, label_error, parse_command, parse_number, quoted};
 use super::schema::SubmittedSpec;
 use super::{Mode, ServiceSpec, SpecError};
-use crate::collections::CollectMap;
 use crate::units::parse_duration;
 
 /// Service label: The command of a [migration](docs/guides/updates.md#migrations) that must succeed before an update.
@@ -132,8 +131,7 @@ impl Deployment {
         let own = spec.labels.iter().filter(|(name, _)| {
             LABELS.contains(&name.as_str()) || name.starts_with(endpoints::PREFIX)
         });
-        let mut labels =
-            Labels(own.map(|(name, value)| (name.as_str(), value.as_str())).collect_map());
+        let mut labels = Labels(own.map(|(name, value)| (name.as_str(), value.as_str())).collect());
         if labels.0.is_empty() {
             return Ok(None);
         }

@@ -4,7 +4,6 @@ use serde_json::Value;
 
 use super::json::with_replicas;
 use super::{routes, scale};
-use crate::collections::CollectMap;
 use crate::slot::TemplateId;
 
 /// Hashes the fields that define a task: the task template and the published ports. Placement and restart policy are
@@ -71,7 +70,7 @@ fn canonical(value: &Value, out: &mut String) {
     match value {
         Value::Object(map) => {
             let sorted: std::collections::BTreeMap<&String, &Value> =
-                map.iter().filter(|(_, v)| !is_unset(v)).collect_map();
+                map.iter().filter(|(_, v)| !is_unset(v)).collect();
             out.push('{');
             for (key, value) in sorted {
                 out.push_str(key);

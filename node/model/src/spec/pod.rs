@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::lifecycle::{Auxiliary, Lifecycle};
 use super::schema::TaskTemplate;
 use super::{RestartCondition, SpecError, invalid};
-use crate::collections::IndirectSort;
 
 /// Internal label: On a template: the order and roles of the containers of a pod.
 ///
@@ -186,7 +185,7 @@ impl PodLayout {
     /// The main container waits for the sidecars that have a startup probe.
     fn of_stack(lifecycle: &Arc<Lifecycle>) -> Self {
         let mut layout = Self::sidecars_last(lifecycle);
-        layout.containers.sort_indirect_by_key(|container| {
+        layout.containers.sort_by_key(|container| {
             let has_probe = container.probes(lifecycle).is_some_and(|own| own.startup.is_some());
             (container.role != Role::Init, container.is_main() || !has_probe)
         });

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 use membership::time::Millis;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::volumes::{Origin, PromotionRequest, Takeover};
 
 use super::{FETCH_INTERVAL, POLL_TIMEOUT, Poll, Promotion, Step};
@@ -312,6 +311,6 @@ impl Group {
             let ask = Job::Ask { to, request, timeout };
             context.start(&self.volumes, Owner::Poll(number, to), ask);
         }
-        Poll { number, pending, responses: silent.iter().map(|host| (*host, None)).collect_map() }
+        Poll { number, pending, responses: silent.iter().map(|host| (*host, None)).collect() }
     }
 }

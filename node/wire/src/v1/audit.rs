@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use shoal_model::collections::IndirectSort;
 use shoal_model::rfc3339;
 use shoal_model::slot::truncate_middle;
 
@@ -123,7 +122,7 @@ impl AuditQuery {
             }
         }
         let mut entries: Vec<AuditEntry> = by_id.into_values().collect();
-        entries.sort_indirect_by(|a, b| a.time.cmp(&b.time));
+        entries.sort_by(|a, b| a.time.cmp(&b.time));
         entries.split_off(entries.len().saturating_sub(MAX_AUDIT_ENTRIES))
     }
 }

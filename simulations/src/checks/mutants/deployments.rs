@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::Input;
 use shoal_model::io::command::Command;
 use shoal_model::io::network::config::DesiredNetworkConfig;
@@ -34,7 +33,7 @@ pub(super) fn change_layout(mutation: Mutation, start: &mut StartTask) {
             layout.containers.retain(|container| container.role != Role::Init)
         }
         Mutation::StartsSidecarsLast => {
-            layout.containers.sort_indirect_by_key(|container| container.role == Role::Sidecar)
+            layout.containers.sort_by_key(|container| container.role == Role::Sidecar)
         }
         Mutation::ReplacesPods => layout.restart = RestartCondition::Never,
         _ => {}

@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 
 use membership::id::{AssetId, NetworkId, ServiceId, TaskId};
 use membership::time::Wall;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::pod::ContainerStatus;
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
 use shoal_model::lifecycle::probing::Outcome;
@@ -166,7 +165,7 @@ impl Container {
             ports: ports.collect(),
             named_resources: start.generic_resources(),
             addresses: start.networks.iter().map(|on| (on.network.id, on.address)).collect(),
-            configs: start.files.files.iter().map(|f| (f.id, f.content.clone())).collect_map(),
+            configs: start.files.files.iter().map(|f| (f.id, f.content.clone())).collect(),
             volumes: mounted(&start.task_template),
             named_volumes: start.task_template.volume_names().map(str::to_owned).collect(),
             stopping: false,

@@ -12,7 +12,6 @@ mod inject;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use shoal_model::collections::IndirectSort;
 
 pub use draw::FailureDomains;
 pub use follow_up::FollowUp;
@@ -219,7 +218,7 @@ impl Mix {
         let mut kinds = KINDS[..MIXED].to_vec();
         rng.shuffle(&mut kinds);
         kinds.truncate(enabled);
-        kinds.sort_indirect();
+        kinds.sort();
         let rates = kinds.into_iter().map(|kind| (kind, Span::secs(rng.between(10, 240))));
         Self { rates: rates.collect() }
     }

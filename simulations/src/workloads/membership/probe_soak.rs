@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::detector::{Detector, EdgeReport, ReportAggregator, Timing, Verdict};
 use membership::id::{Incarnation, NodeId};
 use membership::time::{Instant, Millis};
-use shoal_model::collections::CollectMap;
 
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::Span;
@@ -115,7 +114,7 @@ pub fn run_probe_soak(spec: &ProbeSoakSpec) -> ProbeSoakReport {
     let extra = spec.degraded_loss.saturating_sub(spec.loss);
     let timing = Timing::lan();
     let members: BTreeMap<NodeId, Incarnation> =
-        ids.iter().map(|id| (*id, Incarnation(1))).collect_map();
+        ids.iter().map(|id| (*id, Incarnation(1))).collect();
     let mut detectors: Vec<(Detector, ReportAggregator)> = ids
         .iter()
         .map(|id| {

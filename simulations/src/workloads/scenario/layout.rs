@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::member::Resources;
 use serde_json::{Value, json};
-use shoal_model::collections::IndirectSort;
 
 use super::amount;
 use super::file::Hosts;
@@ -164,14 +163,14 @@ impl Layout {
 
     pub fn zone(&mut self, zone: &str, host: HostIx) {
         self.zones.push(zone.to_owned());
-        self.zones.sort_indirect();
+        self.zones.sort();
         self.zones.dedup();
         self.name(zone, host);
     }
 
     pub fn rack(&mut self, rack: &str, host: HostIx) {
         self.racks.push(rack.to_owned());
-        self.racks.sort_indirect();
+        self.racks.sort();
         self.racks.dedup();
         self.name(rack, host);
     }

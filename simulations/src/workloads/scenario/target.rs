@@ -1,7 +1,5 @@
 //! Host selectors of a step: `all`, a name, `random`, `3`, `30%`, `2 of zone-1`, `a rack`, or a list of these.
 
-use shoal_model::collections::IndirectSort;
-
 use super::amount;
 use super::layout::Layout;
 use crate::kernel::rng::SimRng;
@@ -85,7 +83,7 @@ impl Target {
             rng.shuffle(&mut rest);
             picked.extend(first.into_iter().chain(rest).take(count));
         }
-        picked.sort_indirect();
+        picked.sort();
         picked.dedup();
         picked
     }

@@ -1,7 +1,5 @@
 //! The faults of random runs: one at a time, or as overlapping mixes.
 
-use shoal_model::collections::IndirectSort;
-
 use super::{FAULT_FREE_MS, FaultDensity, Schedule, Step, StepAction, UP_MS};
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::Span;
@@ -37,7 +35,7 @@ impl Schedule {
             let mut rng = SimRng::new(self.seed.rotate_left(number), Stream::ExtraFaults);
             self.draw_mix(&Mix::draw(&mut rng), &mut rng);
         }
-        self.steps.sort_indirect_by_key(|step| step.at_ms);
+        self.steps.sort_by_key(|step| step.at_ms);
     }
 
     /// Adds a fault of one of these kinds about once a minute.

@@ -20,7 +20,6 @@ mod stacks;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use shoal_model::collections::IndirectSort;
 use shoal_model::io::floating::TLS_API_LABEL;
 use shoal_model::spec::routes::PORTS_LABEL;
 
@@ -203,7 +202,7 @@ impl Schedule {
             let mut rng = SimRng::substream(seed, Stream::Workload, *workload as u32);
             schedule.draw_workload(*workload, max_replicas, &mut rng);
         }
-        schedule.steps.sort_indirect_by_key(|step| step.at_ms);
+        schedule.steps.sort_by_key(|step| step.at_ms);
         schedule
     }
 

@@ -5,8 +5,7 @@
 //! whether or not their routers have found it.
 
 use std::borrow::Cow;
-
-use shoal_model::collections::CollectMap;
+use std::collections::BTreeMap;
 
 use crate::models::links::{HostIx, Links};
 use crate::world::World;
@@ -51,7 +50,8 @@ impl World {
             return false;
         }
         let indirect = self.active_pairs().into_iter().filter(|(a, b)| !self.is_adjacent(*a, *b));
-        let detours = indirect.map(|(a, b)| ((a, b), self.possible_relays(a, b))).collect_map();
+        let detours: BTreeMap<_, _> =
+            indirect.map(|(a, b)| ((a, b), self.possible_relays(a, b))).collect();
         if detours == self.paths.detours {
             return false;
         }

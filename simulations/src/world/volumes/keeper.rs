@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
 use membership::time::{Instant, Millis};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::Input;
 use shoal_model::io::runtime::RuntimeEvent;
 use shoal_model::io::volumes::Leases;
@@ -135,7 +134,7 @@ impl World {
         let expiries = keeper.enforcer.leases();
         host.leases = expiries
             .filter_map(|lease| Some((lease.name.clone(), host.time_of(lease.until?))))
-            .collect_map();
+            .collect();
 
         let next = if is_pending {
             Some(self.now + Span::ms(CHECK_INTERVAL.0))

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use membership::id::{ServiceId, TaskId};
 use membership::record::{Key, Kind};
 use serde_json::Value;
-use shoal_model::collections::CollectMap;
 use shoal_model::spec::PARTITION_LABEL;
 
 use super::keeper::Keeper;
@@ -59,7 +58,7 @@ impl World {
                     (container.volumes.clone(), container.task, container.service),
                 )
             })
-            .collect_map()
+            .collect()
     }
 
     /// Whether a running container on this host uses the volume.

@@ -6,7 +6,6 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
 use membership::id::NodeId;
-use shoal_model::collections::IndirectSort;
 use shoal_model::rfc3339;
 use shoal_model::terminal::escape_line;
 use shoal_runtime::archive::EndedTask;
@@ -40,7 +39,7 @@ pub(super) async fn respond(
             && request.options.since.is_none_or(|since| task.ended >= since)
             && request.options.until.is_none_or(|until| task.created <= until)
     }));
-    tasks.sort_indirect_by_key(|(task, _)| task.created);
+    tasks.sort_by_key(|(task, _)| task.created);
     let mut warning = (!catalog.gaps.is_empty())
         .then(|| format!("logs may be missing, because {}", catalog.gaps.join(", ")));
     if tasks.is_empty() {

@@ -21,7 +21,6 @@ use shoal_core::desired::derived::Derived;
 use shoal_kubernetes::names::OBJECT_LABEL;
 use shoal_kubernetes::view::Workload;
 use shoal_model::access::role::Role;
-use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo};
 use shoal_model::io::problem::{Problem, ProblemKind, texts};
 use shoal_model::reason::Reason;
@@ -69,13 +68,13 @@ pub(crate) async fn overview(api: Api, Query(query): Query<OverviewQuery>) -> Js
         .into_iter()
         .filter(|member| member.state != membership::member::MemberState::Left)
         .collect();
-    members.sort_indirect_by(|a, b| a.name.cmp(&b.name));
+    members.sort_by(|a, b| a.name.cmp(&b.name));
     let hosts: BTreeMap<NodeId, usize> =
-        members.iter().enumerate().map(|(at, member)| (member.id, at)).collect_map();
+        members.iter().enumerate().map(|(at, member)| (member.id, at)).collect();
     let mut services = services;
-    services.sort_indirect_by(|a, b| a.name.cmp(&b.name));
+    services.sort_by(|a, b| a.name.cmp(&b.name));
     let known: BTreeMap<ServiceId, usize> =
-        services.iter().enumerate().map(|(at, service)| (service.id, at)).collect_map();
+        services.iter().enumerate().map(|(at, service)| (service.id, at)).collect();
     let present = |task: &&TaskInfo| {
         matches!(task.desired, DesiredState::Ready | DesiredState::Running)
             && !task.state().is_terminal()
@@ -166,7 +165,7 @@ async fn details(api: &Api) -> v1::OverviewDetails {
             .reports
             .iter()
             .map(|(host, report)| (host.clone(), disks(report)))
-            .collect_map(),
+            .collect(),
         backups: backup_targets::series(api.clone()).await.0,
         members: members.iter().map(super::member).collect(),
         volumes: volumes::show(&diagnosis.replicated, &diagnosis.catalog),
@@ -278,5 +277,5 @@ fn latest_errors(tasks: &[TaskInfo]) -> BTreeMap<ServiceId, String> {
             *known = task;
         }
     }
-    latest.into_iter().filter_map(|(id, task)| Some((id, task.describe_problem()?))).collect_map()
+    latest.into_iter().filter_map(|(id, task)| Some((id, task.describe_problem()?))).collect()
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use shoal_model::collections::IndirectSort;
 use shoal_volumes::host_paths::{PathIdentity, PathState};
 
 const MAX_LISTED_HOSTS: usize = 8;
@@ -21,7 +20,7 @@ impl<'a> Findings<'a> {
     /// `states` are paired with the names of their hosts.
     pub(super) fn of(states: impl Iterator<Item = (&'a str, PathState)>) -> Self {
         let (mut findings, mut states) = (Self::default(), Vec::from_iter(states));
-        states.sort_indirect_by(|one, other| one.0.cmp(other.0));
+        states.sort_by(|one, other| one.0.cmp(other.0));
         for (host, state) in states {
             match state {
                 PathState::Writable(identity) => findings.add_to_group(host, identity),

@@ -13,7 +13,6 @@ use futures_util::{StreamExt, stream};
 use membership::id::{NodeId, ServiceId};
 use shoal_compose::data::paths_to_share;
 use shoal_core::what_if::{Snapshot, WhatIfPlan};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::answers::{Availability, MemberInfo, ServiceInfo};
 use shoal_model::io::problem::{Problem, ProblemKind, texts};
 use shoal_model::spec::schema::SubmittedSpec;
@@ -68,7 +67,7 @@ impl Requirement {
             let is_open = is_suited && member.availability == Availability::Active;
             member.belongs && (is_open || holders.contains(id))
         });
-        Self::all_on(spec, &members.map(|(id, member)| (*id, member.name.clone())).collect_map())
+        Self::all_on(spec, &members.map(|(id, member)| (*id, member.name.clone())).collect())
     }
 }
 
@@ -81,7 +80,7 @@ pub(crate) async fn of_this_node(params: Params) -> Result<Json<PathStates>, Api
 
 async fn examine_all(paths: &BTreeSet<String>) -> PathStates {
     let states = join_all(paths.iter().map(|path| examine(path))).await;
-    paths.iter().cloned().zip(states).collect_map()
+    paths.iter().cloned().zip(states).collect()
 }
 
 /// The warnings of `shoal status`.
@@ -109,7 +108,7 @@ pub(super) async fn of_moves(api: &Api, plan: &WhatIfPlan) -> Vec<String> {
             forecast.moves.iter().flat_map(|planned| planned.from.into_iter().chain([planned.to])),
         );
         let hosts = plan.hosts.iter().filter(|host| involved.contains(&host.id));
-        let hosts = hosts.map(|host| (host.id, host.name.clone())).collect_map();
+        let hosts: BTreeMap<_, _> = hosts.map(|host| (host.id, host.name.clone())).collect();
         requirements.extend(Requirement::all_on(service.spec.fields(), &hosts));
     }
     texts(&check(api, requirements).await)

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use membership::fact::FactKey;
 use membership::id::{NetworkId, ServiceId, TaskId};
 use serde_json::Value;
-use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Slot, SlotId, TemplateId};
 use shoal_model::spec::document::Content;
 use shoal_model::spec::network_policy::{AddressSet, Peer, Port, PortRange, Rule, allow_from};
@@ -116,7 +115,7 @@ fn updating_templates(view: &View) -> BTreeMap<TaskId, TemplateId> {
         .flat_map(|service| view.claims().slots(service.id))
         .flat_map(|(_, holders)| holders)
         .map(|(_, claim)| (claim.task.id, claim.task.template))
-        .collect_map()
+        .collect()
 }
 
 /// Returns the identity of a task. `template` is `None` if the task is taken to run the current version, and `last` is
@@ -165,7 +164,7 @@ fn describe_pod(service: &Service, slot: Slot) -> Option<Pod> {
     let with_prefix = |prefix: &str| -> StringMap {
         let all = service.submitted.labels.iter();
         all.filter_map(|(key, value)| Some((key.strip_prefix(prefix)?.to_owned(), value.clone())))
-            .collect_map()
+            .collect()
     };
     let mut labels = with_prefix(&format!("pod.{namespace}."));
     match object.split_once('/') {

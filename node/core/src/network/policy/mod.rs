@@ -20,7 +20,6 @@ pub mod resolve;
 use std::sync::Arc;
 
 use membership::feature::Feature;
-use shoal_model::collections::CollectMap;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::network::policy::PolicyRules;
 use shoal_model::io::problem::{Problem, ProblemKind};
@@ -48,8 +47,7 @@ impl Networking {
             return None;
         }
         let found = identity::list_tasks(env, tasks, &self.identities);
-        self.identities =
-            found.iter().map(|task| (task.id, Arc::clone(&task.identity))).collect_map();
+        self.identities = found.iter().map(|task| (task.id, Arc::clone(&task.identity))).collect();
         let documents = env.view.documents();
         let inventory = Inventory::new(&found, |name| identity::namespace_labels(documents, name));
         let mut rules = inventory.resolve(documents.network_policies(), config);

@@ -8,7 +8,6 @@ use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
 
 use super::AlertKey;
-use crate::collections::IndirectSort;
 
 /// Resolved entries are kept to detect flapping, and to supersede the entries of an outdated log.
 const MAX_RESOLVED: usize = 100;
@@ -52,7 +51,7 @@ impl From<StoredLog> for DeliveryLog {
     fn from(stored: StoredLog) -> Self {
         let StoredLog { v, sequence, pruned, mut entries, failure, recent_kinds } = stored;
         entries.extend(recent_kinds);
-        entries.sort_indirect_by(|a, b| a.key.cmp(&b.key));
+        entries.sort_by(|a, b| a.key.cmp(&b.key));
         Self { v, sequence, pruned, entries, failure }
     }
 }
@@ -94,7 +93,7 @@ impl DeliveryLog {
         let added = Vec::from_iter(added.cloned());
         self.entries.retain(|entry| !other.has_pruned(entry));
         self.entries.extend(added);
-        self.entries.sort_indirect_by(|a, b| a.key.cmp(&b.key).then_with(|| b.cmp(a)));
+        self.entries.sort_by(|a, b| a.key.cmp(&b.key).then_with(|| b.cmp(a)));
         self.entries.dedup_by(|a, b| a.key == b.key);
         if (other.sequence, &other.failure) > (self.sequence, &self.failure) {
             (self.sequence, self.failure) = (other.sequence, other.failure.clone());

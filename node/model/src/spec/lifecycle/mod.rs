@@ -17,7 +17,6 @@ pub use variables::{AssetRef, Reference, Source, TaskField, Variable};
 
 use super::schema::StringMap;
 use super::{SpecError, invalid};
-use crate::collections::CollectMap;
 
 /// The labels with fixed names.
 pub const LABELS: [&str; 8] =
@@ -116,7 +115,7 @@ impl Lifecycle {
                 .iter()
                 .filter(|(name, _)| is_label(name))
                 .map(|(name, value)| (name.as_str(), value.as_str()))
-                .collect_map(),
+                .collect(),
         );
         if unread.0.is_empty() {
             return Ok(None);

@@ -38,7 +38,6 @@ use super::range::{IpRange, parse_ranges};
 use super::rewrite::Rewrite;
 use super::subrequest::{self, ErrorPage, ForwardAuth, Upstream};
 use super::template::UrlTemplate;
-use crate::collections::CollectMap;
 use crate::spec::document::StoredContent;
 use crate::units::parse_duration;
 
@@ -209,7 +208,7 @@ pub type MiddlewareMap = BTreeMap<String, Result<Middleware, String>>;
 
 /// Parses the middlewares defined by one service's labels.
 pub(super) fn parse_all(labels: &BTreeMap<&str, BTreeMap<String, &str>>) -> MiddlewareMap {
-    labels.iter().map(|(name, settings)| ((*name).to_owned(), read(settings))).collect_map()
+    labels.iter().map(|(name, settings)| ((*name).to_owned(), read(settings))).collect()
 }
 
 /// Whether a label value is true by Go's rules.

@@ -8,7 +8,6 @@ use super::path::unescaped;
 use super::pattern::Pattern;
 use super::range::IpRange;
 use super::syntax::{self, RuleError};
-use crate::collections::IndirectSort;
 
 /// A parsed routing rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,7 +110,7 @@ impl Rule {
     pub(super) fn with_hosts_first(self) -> Self {
         match self {
             Self::All(mut rules) => {
-                rules.sort_indirect_by_key(|rule| !rule.requires_host());
+                rules.sort_by_key(|rule| !rule.requires_host());
                 Self::All(rules.into_iter().map(Self::with_hosts_first).collect())
             }
             Self::Any(rules) => Self::Any(rules.into_iter().map(Self::with_hosts_first).collect()),

@@ -3,7 +3,6 @@
 use serde_json::{Map, Value};
 
 use super::{TemplateError, invalid};
-use crate::collections::IndirectSort;
 
 /// The value of a term.
 #[derive(Clone, Debug, PartialEq)]
@@ -86,7 +85,7 @@ impl<'a> Item<'a> {
 /// Returns a map's entries in key order, as Go iterates over them.
 pub(super) fn sorted(map: &Map<String, Value>) -> Vec<(&String, &Value)> {
     let mut pairs = Vec::from_iter(map);
-    pairs.sort_indirect_by_key(|(key, _)| *key);
+    pairs.sort_by_key(|(key, _)| *key);
     pairs
 }
 

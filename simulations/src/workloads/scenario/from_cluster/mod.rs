@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::member::Resources;
 use serde_json::{Value, json};
-use shoal_model::collections::CollectMap;
 use shoal_model::spec::ServiceSpec;
 
 use crate::models::links::HostIx;
@@ -47,7 +46,7 @@ fn list<'a>(value: &'a Value, path: &str) -> Result<&'a [Value], String> {
 
 fn string_map(value: &Value) -> BTreeMap<String, String> {
     let pairs = value.as_object().into_iter().flatten();
-    pairs.filter_map(|(key, text)| Some((key.clone(), text.as_str()?.to_owned()))).collect_map()
+    pairs.filter_map(|(key, text)| Some((key.clone(), text.as_str()?.to_owned()))).collect()
 }
 
 fn text<'a>(value: &'a Value, path: &str) -> &'a str {
@@ -243,7 +242,7 @@ fn zones(status: &Value) -> BTreeMap<String, String> {
         .filter_map(|member| Some((member["id"].as_str()?, member["zone"].as_str()?)))
         .filter(|(_, zone)| !zone.is_empty())
         .map(|(id, zone)| (id.to_owned(), zone.to_owned()))
-        .collect_map()
+        .collect()
 }
 
 #[cfg(test)]
