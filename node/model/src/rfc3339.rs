@@ -1,30 +1,18 @@
 //! Formats and parses timestamps for the Docker and Kubernetes APIs: RFC 3339 in UTC.
 
-use std::fmt::Write;
-
+use jiff::SignedDuration;
+use jiff::civil::{DateTime, datetime};
+use jiff::fmt::temporal::Pieces;
 use membership::time::Wall;
-use tz::UtcDateTime;
 
 const NANOS: i64 = 1_000_000_000;
-/// RFC 3339 ends with the year 9999, but a peer may report any time.
-const LATEST: Wall = Wall(253_402_300_799_999);
+/// Times are counted from here, because jiff's `Timestamp` lacks the last day of the year 9999, which stands for "never".
+const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 
-/// Formats a time with up to nine fractional digits.
+/// Formats a time with up to nine fractional digits. RFC 3339 ends with the year 9999, but a peer may report any time.
 fn format(wall: Wall, digits: usize) -> String {
-    let millis = wall.min(LATEST).0;
-    let at =
-        UtcDateTime::from_timespec((millis / 1_000) as i64, 0).expect("the year is at most 9999");
-    let (year, month, day) = (at.year(), at.month(), at.month_day());
-    let (hour, minute, second) = (at.hour(), at.minute(), at.second());
-    let mut text = String::with_capacity(32);
-    let _ = write!(text, "{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
-    if digits > 0 {
-        let end = text.len() + 1 + digits;
-        let _ = write!(text, ".{:03}000000", millis % 1_000);
-        text.truncate(end);
-    }
-    text.push('Z');
-    text
+    let millis = i64::try_from(wall.0).unwrap_or(i64::MAX);
+    format!("{:.digits$}Z", EPOCH.saturating_add(SignedDuration::from_millis(millis)))
 }
 
 /// Formats a time as Kubernetes does: `2026-01-31T12:00:00Z`.
@@ -44,21 +32,17 @@ pub fn with_nanos(wall: Wall) -> String {
 
 /// Parses an RFC 3339 time into seconds since the Unix epoch.
 pub fn unix_seconds(text: &str) -> Option<i64> {
-    parse_date(text).map(|(seconds, _)| seconds)
+    parse_date(text).map(|time| time.as_secs())
 }
 
 /// Parses an RFC 3339 time. Returns `None` for a time before 1970.
 pub fn to_wall(text: &str) -> Option<Wall> {
-    let (seconds, nanos) = parse_date(text)?;
-    u64::try_from(seconds * 1_000 + nanos / 1_000_000).ok().map(Wall)
+    u64::try_from(parse_date(text)?.as_millis()).ok().map(Wall)
 }
 
 /// Parses a `since` or `until` value (Unix seconds with an optional fraction, or RFC 3339) into Unix nanoseconds.
 pub fn parse(text: &str) -> Option<i64> {
-    parse_unix(text).or_else(|| {
-        let (seconds, nanos) = parse_date(text)?;
-        seconds.checked_mul(NANOS)?.checked_add(nanos)
-    })
+    parse_unix(text).or_else(|| i64::try_from(parse_date(text)?.as_nanos()).ok())
 }
 
 fn parse_fraction(digits: &str) -> Option<i64> {
@@ -77,55 +61,16 @@ fn parse_unix(text: &str) -> Option<i64> {
     whole.parse::<i64>().ok()?.checked_mul(NANOS)?.checked_add(fraction)
 }
 
-fn number(text: &str, range: std::ops::Range<usize>) -> Option<i64> {
-    let digits = text.get(range)?;
-    if digits.bytes().all(|b| b.is_ascii_digit()) { digits.parse().ok() } else { None }
-}
-
-/// Returns Unix seconds and nanoseconds. Clients may omit the zone, or the whole time of day.
-fn parse_date(text: &str) -> Option<(i64, i64)> {
-    if !text.is_ascii() || text.get(4..5)? != "-" || text.get(7..8)? != "-" {
+/// Returns the time since the Unix epoch. Clients may omit the offset, or the whole time of day.
+fn parse_date(text: &str) -> Option<SignedDuration> {
+    // An annotation such as `[Europe/Berlin]` would be ignored.
+    if text.contains('[') {
         return None;
     }
-    let (year, month, day) = (number(text, 0..4)?, number(text, 5..7)?, number(text, 8..10)?);
-    if !(1..=31).contains(&day) {
-        return None;
-    }
-    let first_day = UtcDateTime::new(year as i32, month as u8, 1, 0, 0, 0, 0).ok()?;
-    let mut seconds = first_day.unix_time() + (day - 1) * 86_400;
-    let mut nanos = 0;
-    if let Some(clock) = text.get(10..).filter(|rest| !rest.is_empty()) {
-        if !clock.starts_with('T') || clock.get(3..4)? != ":" || clock.get(6..7)? != ":" {
-            return None;
-        }
-        let (hour, minute, second) =
-            (number(clock, 1..3)?, number(clock, 4..6)?, number(clock, 7..9)?);
-        if hour > 23 || minute > 59 || second > 60 {
-            return None;
-        }
-        seconds += hour * 3600 + minute * 60 + second;
-        let mut rest = clock.get(9..)?;
-        if let Some(fraction) = rest.strip_prefix('.') {
-            let end = fraction.find(|c: char| !c.is_ascii_digit()).unwrap_or(fraction.len());
-            nanos = parse_fraction(&fraction[..end])?;
-            rest = &fraction[end..];
-        }
-        seconds -= offset_seconds(rest)?;
-    }
-    Some((seconds, nanos))
-}
-
-fn offset_seconds(zone: &str) -> Option<i64> {
-    let sign = match zone.bytes().next() {
-        None | Some(b'Z') => return (zone.len() <= 1).then_some(0),
-        Some(b'+') => 1,
-        Some(b'-') => -1,
-        Some(_) => return None,
-    };
-    if zone.len() != 6 || zone.get(3..4)? != ":" {
-        return None;
-    }
-    Some(sign * (number(zone, 1..3)? * 3600 + number(zone, 4..6)? * 60))
+    let pieces = Pieces::parse(text).ok()?;
+    let local = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+    let offset = pieces.to_numeric_offset().map_or(0, |offset| offset.seconds());
+    Some(local.duration_since(EPOCH) - SignedDuration::from_secs(offset.into()))
 }
 
 #[cfg(test)]
@@ -136,7 +81,15 @@ mod tests {
     fn formats_like_go() {
         assert_eq!(from_wall(Wall(0)), "1970-01-01T00:00:00.000Z");
         assert_eq!(from_wall(Wall(1_709_210_096_789)), "2024-02-29T12:34:56.789Z");
+        assert_eq!(with_seconds(Wall(1_709_210_096_789)), "2024-02-29T12:34:56Z");
         assert_eq!(from_wall(Wall(u64::MAX)), "9999-12-31T23:59:59.999Z");
+    }
+
+    #[test]
+    fn the_first_and_the_last_day_are_parsed() {
+        assert_eq!(to_wall("9999-12-31T23:59:59.999Z"), Some(Wall(253_402_300_799_999)));
+        assert_eq!(unix_seconds("0001-01-01T00:00:00Z"), Some(-62_135_596_800));
+        assert_eq!(to_wall("0001-01-01T00:00:00Z"), None);
     }
 
     #[test]
@@ -163,6 +116,8 @@ mod tests {
             "1.",
             "-",
             "2024-13-01",
+            "2024-02-31",
+            "2024-02-29T12:34:56[Europe/Berlin]",
             "2024-02-29Tx",
             "99999999999999999999",
             "2024-02-29T12:34:56+0x:00",

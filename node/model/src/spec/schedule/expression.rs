@@ -1,8 +1,11 @@
 //! Cron expressions, as in crontab(5): minute, hour, day of month, month and day of week.
 //!
-//! The cron crates depend on libraries that read the system clock, which the core must not link.
+//! All members must find the same ticks, and Kubernetes reads some expressions differently from Vixie cron. A cron crate would
+//! need each expression checked and rewritten for it, which is most of this code.
 
-use tz::UtcDateTime;
+use jiff::tz::Offset;
+
+use super::start_of;
 
 /// The implementation whose reading of an expression applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,9 +131,11 @@ impl Expression {
     }
 
     pub(super) fn matches_day(&self, time: i64) -> bool {
-        let Ok(date) = UtcDateTime::from_timespec(time.saturating_mul(60), 0) else { return false };
-        let (day, weekday) =
-            (has(self.days, date.month_day()), has(self.weekdays, date.week_day()));
+        let Some(date) = start_of(time).map(|time| Offset::UTC.to_datetime(time)) else {
+            return false;
+        };
+        let day = has(self.days, date.day());
+        let weekday = has(self.weekdays, date.weekday().to_sunday_zero_offset());
         has(self.months, date.month())
             && if self.matches_either_day { day || weekday } else { day && weekday }
     }
