@@ -10,7 +10,7 @@ use shoal_model::spec::deployment::{CANARY_LABEL, Deployment, PREDEPLOY_LABEL};
 use shoal_model::spec::volume_size::find_move_constraint;
 use shoal_model::spec::{Mode, RestartCondition, ServiceSpec};
 
-use crate::commands::bundles::keep_bundle;
+use crate::commands::bundle_label::keep_bundle;
 use crate::commands::drafter::Drafter;
 use crate::commands::predeploy::next_job;
 use crate::commands::require_feature;

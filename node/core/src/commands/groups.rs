@@ -13,7 +13,7 @@ use shoal_model::spec::volume_policy::{self, VolumePolicy};
 use shoal_model::spec::volume_size::{SIZE, VolumeSizes};
 use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec, bundle};
 
-use crate::commands::bundles::{check_bundle, check_key, describe_lack_of_volumes};
+use crate::commands::bundle_label::{check_bundle, check_key, describe_lack_of_volumes};
 use crate::commands::member_groups::check_member_volumes;
 use crate::commands::require_feature;
 use crate::desired::groups::ReplicationGroup;

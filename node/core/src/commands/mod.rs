@@ -6,7 +6,7 @@ mod allow_from;
 mod assets;
 pub(crate) mod autoscaled;
 pub(crate) mod backups;
-pub(crate) mod bundles;
+pub(crate) mod bundle_label;
 pub(crate) mod cluster;
 mod conflict_copies;
 mod controllers;

@@ -18,7 +18,7 @@ use shoal_model::spec::{Mode, ServiceSpec, with_replicas};
 
 use crate::commands::admission::{Admitted, Operation, admit};
 use crate::commands::autoscaled::keep_range;
-use crate::commands::bundles::keep_bundle;
+use crate::commands::bundle_label::keep_bundle;
 use crate::commands::drafter::Drafter;
 use crate::commands::gates::{self, continued_rollout, require_original};
 use crate::commands::holds::follow_hold_label;

@@ -1,7 +1,7 @@
 //! Replication groups: the replicated volumes that are on one host at a time, and the slots that mount them.
 //!
 //! A volume is replicated if any service labels it or if it has a writer record. Volumes that one slot mounts belong to one group,
-//! so two services that share a volume bring all their replicated volumes into it. A label joins [further ones](super::bundles).
+//! so two services that share a volume bring all their replicated volumes into it. A label joins [further ones](super::bundle_label).
 //! Messages and the manual call a group of volumes a *bundle*.
 //!
 //! One slot of a group is its *owner*: it is placed like a database, begins the writer term and chooses the standby hosts. The other
@@ -16,7 +16,7 @@ use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volumes::{VolumeReplication, is_writable};
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec, bundle};
 
-use crate::desired::bundles::{self, Anchor, Bundle};
+use crate::desired::bundle_label::{self, Anchor, Bundle};
 use crate::desired::services::Service;
 use crate::desired::writer_terms::{WriterTerm, WriterTerms};
 
@@ -301,7 +301,7 @@ fn form_bundle(
     let separate = Vec::from_iter(parts.iter().map(|(_, group)| group));
     let services = BTreeSet::from_iter(separate.iter().flat_map(|group| &group.services).copied());
     let mut groups: Vec<ReplicationGroup> = Vec::new();
-    for set in bundles::merge(&separate) {
+    for set in bundle_label::merge(&separate) {
         let mounts = Vec::from_iter(set.iter().flat_map(|index| &parts[*index].0).copied());
         let bundle = Bundle { services: services.clone(), anchor: groups.first().map(Anchor::of) };
         groups.push(ReplicationGroup { bundle: Some(bundle), ..build_group(&mounts, terms) });

@@ -3,7 +3,7 @@
 pub mod address_pools;
 pub mod assets;
 pub(crate) mod attached;
-pub(crate) mod bundles;
+pub(crate) mod bundle_label;
 pub(crate) mod completions;
 pub(crate) mod confirmed_ports;
 pub mod conflict_copies;

@@ -13,7 +13,7 @@ use shoal_model::spec::{ServiceSpec, is_equivalent, with_replicas};
 
 use crate::commands::admission::{Admitted, Operation, check};
 use crate::commands::autoscaled::keep_range;
-use crate::commands::bundles::keep_bundle;
+use crate::commands::bundle_label::keep_bundle;
 use crate::commands::gates::{has_failed_predeploy, require_original};
 use crate::commands::holds::follow_hold_label;
 use crate::commands::predeploy::runs_predeploy;

@@ -1,4 +1,4 @@
-//! Where the services of a [bundle](crate::desired::bundles) run: on a host that has room for all of them, and for a group that is
+//! Where the services of a [bundle](crate::desired::bundle_label) run: on a host that has room for all of them, and for a group that is
 //! still joining, on the host of its anchor.
 //!
 //! Both are preferences. A bundle that fits nowhere still fails over, and its services start as far as there is room.
@@ -13,7 +13,7 @@ use shoal_model::slot::Slot;
 use shoal_model::spec::volume_policy::WITH;
 use shoal_model::spec::{Mode, ServiceSpec};
 
-use crate::desired::bundles::Anchor;
+use crate::desired::bundle_label::Anchor;
 use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
 use crate::view::View;

@@ -1,7 +1,7 @@
 //! Finds the hosts that may be writing a volume on the other side of a network partition, because a label allows that.
 //!
 //! Either side's data may be the one that continues afterwards. A volume that only one side had added would then refer to writes that
-//! have become a conflict copy. The writer therefore records these hosts, and no volume [joins](crate::desired::bundles) meanwhile.
+//! have become a conflict copy. The writer therefore records these hosts, and no volume [joins](crate::desired::bundle_label) meanwhile.
 
 use std::collections::BTreeSet;
 

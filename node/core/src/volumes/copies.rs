@@ -7,7 +7,7 @@
 //! a Kubernetes pod. A small group waits only half a minute if an equally fit host is free. Only the writer knows the size, and the other
 //! members follow its record. A replaced standby that returns does not get its role back, but keeps its data until another copy is in sync.
 //!
-//! A group that is [joining a bundle](crate::desired::bundles) prefers the bundle's standby, and has a further copy on the bundle's
+//! A group that is [joining a bundle](crate::desired::bundle_label) prefers the bundle's standby, and has a further copy on the bundle's
 //! writer until it has moved there.
 //!
 //! If the copy on a drained host is damaged and no other host can take it, it is rebuilt on the drained host.

@@ -1,4 +1,4 @@
-//! Checks the label with which a service joins a [bundle](crate::desired::bundles), and keeps it in updates that omit it.
+//! Checks the label with which a service joins a [bundle](crate::desired::bundle_label), and keeps it in updates that omit it.
 
 use membership::feature::Feature;
 use membership::member::Resources;
