@@ -209,7 +209,7 @@ pub struct ReplicatedVolume {
     pub term: WriterTermInfo,
     /// The configured size of a sized volume, in bytes.
     pub size: Option<u64>,
-    /// The name of the service that owns its group.
+    /// The name of the service that owns its bundle.
     pub owner: Option<String>,
     pub writer: Option<VolumeState>,
     /// The standby copies, by host name.

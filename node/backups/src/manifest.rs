@@ -77,7 +77,7 @@ impl fmt::Display for BackupId {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     pub id: BackupId,
-    /// Names what is backed up repeatedly, such as a group of volumes. Retention applies to each series.
+    /// Names what is backed up repeatedly, such as a bundle of volumes. Retention applies to each series.
     pub series: String,
     /// The time for which the backup was scheduled.
     pub tick: Wall,

@@ -5,8 +5,8 @@ use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::{VolumeMark, VolumeReport, VolumeRole};
 
+use super::bundle::Bundle;
 use super::disk::{Inspection, Ticket, VolumeState};
-use super::group::Group;
 use super::job::{Job, JobResult, Outcome};
 use super::{Context, Owner, RETRY};
 
@@ -29,12 +29,12 @@ impl Cleanup {
     }
 }
 
-impl Group {
+impl Bundle {
     /// The next job that has to run before the local volumes may be overwritten or removed. Files that may exist
     /// nowhere else are moved aside into a conflict copy, which is a separate volume that is kept for the operator.
     pub(super) fn next_conflict(&self, inspection: &Inspection, me: NodeId) -> Option<Job> {
         let assignment = self.assignment.as_ref()?;
-        // An edited volume is of no use without the rest of its group. The rest goes first, while the edit still shows.
+        // An edited volume is of no use without the rest of its bundle. The rest goes first, while the edit still shows.
         if inspection.any(|state| state.is_modified() && state.has_files) {
             let mut members = inspection.volumes.iter().zip(&assignment.volumes);
             let intact = members.find(|(state, _)| state.position().is_some() && state.has_files);
@@ -48,7 +48,7 @@ impl Group {
         inspection.volumes.iter().zip(&assignment.volumes).find_map(|(state, member)| {
             let may_be_unique = match state.mark {
                 Some(VolumeMark::Copy(position)) => {
-                    // A writer that has lost another volume of the group fetches all of them, perhaps from an older copy.
+                    // A writer that has lost another volume of the bundle fetches all of them, perhaps from an older copy.
                     let is_own_term = state.own && is_writer && position.epoch == assignment.epoch;
                     state.is_modified()
                         || state.has_skipped

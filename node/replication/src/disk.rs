@@ -1,4 +1,4 @@
-//! The on-disk state of a group's volumes. Runs at most one disk job on them at a time.
+//! The on-disk state of a bundle's volumes. Runs at most one disk job on them at a time.
 //!
 //! Inspections detect outside changes from file metadata. They use at most 5% of the time, so they run less often than
 //! every five seconds on volumes with very many files.
@@ -62,7 +62,7 @@ impl VolumeState {
     }
 }
 
-/// The volumes of a group, in the group's order.
+/// The volumes of a bundle, in the bundle's order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
     pub volumes: Vec<VolumeState>,

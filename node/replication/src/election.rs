@@ -368,7 +368,7 @@ impl Election<'_> {
     /// No reachable host has a valid copy. The task starts empty only if an operator has asked for that.
     fn choose_without_copy(&self, writer_has_nothing: bool) -> Choice {
         let (volume, forced) = (self.volume, self.promotion.takeover.is_some());
-        // A group that is lost with its hosts is restored volume by volume, so the others start empty.
+        // A bundle that is lost with its hosts is restored volume by volume, so the others start empty.
         let is_recovery = self.promotion.writer_left
             && matches!(self.promotion.takeover, Some(Takeover::Restore { .. }));
         if forced && writer_has_nothing || is_recovery {

@@ -10,7 +10,7 @@ use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::VolumeRole;
 
 use super::Context;
-use super::group::Group;
+use super::bundle::Bundle;
 
 /// A standby that has been silent for this long is out of sync.
 const MAX_SILENCE: Millis = Millis(30_000);
@@ -41,7 +41,7 @@ impl Followers {
         Self { since, known: BTreeMap::new() }
     }
 
-    /// Whether each of these standbys has confirmed a round of the group as it is now.
+    /// Whether each of these standbys has confirmed a round of the bundle as it is now.
     pub(super) fn have_confirmed(&self, members: &BTreeSet<NodeId>) -> bool {
         members.iter().all(|member| {
             self.known.get(member).is_some_and(|follower| follower.confirmed_at.is_some())
@@ -73,7 +73,7 @@ impl Followers {
     }
 }
 
-impl Group {
+impl Bundle {
     /// Those of the standbys `copies` that are in sync now. The volume's record lists `recorded` as in sync.
     pub(super) fn standbys_in_sync(
         &self,

@@ -18,7 +18,7 @@ pub struct StreamId(pub u64);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Run a job on a replication group and report its result.
+    /// Run a job on a bundle and report its result.
     Start { id: JobId, volumes: Vec<String>, job: Job },
     /// Send a last response, then close the stream.
     Respond { stream: StreamId, response: Response },

@@ -1,6 +1,6 @@
 //! The volume replication protocol, as a sans-IO state machine that the daemon and the simulator both drive.
 //!
-//! The core assigns this host a role for each replication group ([`VolumeAssignments`]). The [`Replicator`] decides everything
+//! The core assigns this host a role for each bundle ([`VolumeAssignments`]). The [`Replicator`] decides everything
 //! else: when a round is sent, which copy is the newest, how long to wait for a missing host, and when data becomes a
 //! conflict copy or is removed. A driver runs the [`Job`]s and reports their results; it makes no decisions.
 //!
@@ -26,12 +26,12 @@
 //! | `writers` | containers outside the cluster that write a volume |
 
 mod budget;
+mod bundle;
 mod cleanup;
 mod disk;
 mod election;
 pub mod fencing;
 mod freshness;
-mod group;
 mod in_sync;
 mod job;
 mod message;
@@ -54,12 +54,12 @@ use membership::time::{Instant, Millis, Now};
 use shoal_model::io::volumes::{Position, VolumeAssignments, VolumeRole};
 
 use self::budget::Budget;
+use self::bundle::Bundle;
 use self::cleanup::ConflictListing;
-use self::group::Group;
 use self::pacing::{COMPARISON_SPACING, ROUND_SPACING};
 
+pub use self::bundle::Status;
 pub use self::disk::{Inspection, VolumeState};
-pub use self::group::Status;
 pub use self::job::{Action, Failure, Job, JobId, JobResult, Outcome, Snapshot, StreamId};
 pub use self::message::{DatedRound, Request, Response, TAG};
 pub use self::pacing::{ROUND_INTERVAL, max_loss_of_cheap_rounds};
@@ -79,8 +79,8 @@ const ROUNDS_PER_INCARNATION: u64 = 1 << 20;
 /// The state of all replicated volumes on one host. It lasts as long as the process; everything durable is on the disk.
 #[derive(Debug)]
 pub struct Replicator {
-    /// By the name of the group's first volume.
-    groups: BTreeMap<String, Group>,
+    /// By the name of the bundle's first volume.
+    bundles: BTreeMap<String, Bundle>,
     conflicts: ConflictListing,
     context: Context,
 }
@@ -109,7 +109,7 @@ enum Owner {
     Detached,
 }
 
-/// State shared by all groups: the time, the jobs in flight, and the budgets.
+/// State shared by all bundles: the time, the jobs in flight, and the budgets.
 #[derive(Debug)]
 struct Context {
     me: NodeId,
@@ -120,11 +120,11 @@ struct Context {
     /// a newer one. So it starts from the incarnation, which increases at every restart even if the clock was set back.
     round: u64,
     actions: Vec<Action>,
-    /// The jobs in flight, each with the volumes of its group and the receiver of its result.
+    /// The jobs in flight, each with the volumes of its bundle and the receiver of its result.
     jobs: BTreeMap<JobId, (Vec<String>, Owner)>,
-    /// Volumes with a disk job in flight. Kept here because a volume can change its group meanwhile.
+    /// Volumes with a disk job in flight. Kept here because a volume can change its bundle meanwhile.
     locked: BTreeSet<String>,
-    /// The earliest wakeup requested by the group that is being advanced.
+    /// The earliest wakeup requested by the bundle that is being advanced.
     wake: Option<Instant>,
     round_budget: Budget,
     comparison_budget: Budget,
@@ -160,7 +160,7 @@ impl Context {
         self.respond(stream, Response::Refused(reason.chars().take(300).collect()));
     }
 
-    /// Has the current group advanced again at `at`, if that is in the future.
+    /// Has the current bundle advanced again at `at`, if that is in the future.
     fn wake_at(&mut self, at: Instant) {
         if at > self.now.at {
             self.wake = Some(self.wake.map_or(at, |wake| wake.min(at)));
@@ -195,7 +195,7 @@ impl Replicator {
             round_budget: Budget::new(ROUND_SPACING),
             comparison_budget: Budget::new(COMPARISON_SPACING),
         };
-        Self { groups: BTreeMap::new(), conflicts: ConflictListing::new(now.at), context }
+        Self { bundles: BTreeMap::new(), conflicts: ConflictListing::new(now.at), context }
     }
 
     /// Returns the pending actions, in the order in which the driver must run them.
@@ -205,13 +205,14 @@ impl Replicator {
 
     /// When [`Replicator::tick`] has to be called.
     pub fn next_wake(&self) -> Option<Instant> {
-        self.groups.values().filter_map(|group| group.wake).chain(self.conflicts.wake()).min()
+        self.bundles.values().filter_map(|bundle| bundle.wake).chain(self.conflicts.wake()).min()
     }
 
     pub fn tick(&mut self, now: Now) {
         self.context.now = now;
         self.conflicts.advance(&mut self.context);
-        let due = self.groups.iter().filter(|(_, group)| group.wake.is_some_and(|at| at <= now.at));
+        let due =
+            self.bundles.iter().filter(|(_, bundle)| bundle.wake.is_some_and(|at| at <= now.at));
         for name in due.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             self.advance(&name);
         }
@@ -221,23 +222,23 @@ impl Replicator {
     pub fn set_assignments(&mut self, now: Now, assignments: &VolumeAssignments) {
         self.context.now = now;
         let names: BTreeSet<String> =
-            self.groups.keys().chain(assignments.keys()).cloned().collect();
-        // A copy keeps its age when empty volumes join its group, which may change the group's name.
+            self.bundles.keys().chain(assignments.keys()).cloned().collect();
+        // A copy keeps its age when empty volumes join its bundle, which may change the bundle's name.
         let mut ages = BTreeMap::new();
         for (name, assignment) in assignments.iter() {
             if assignment.volumes.iter().any(|member| member.history.joined_empty) {
                 let mut earlier =
-                    assignment.volumes.iter().filter_map(|member| self.groups.get(&member.name));
+                    assignment.volumes.iter().filter_map(|member| self.bundles.get(&member.name));
                 ages.extend(
-                    earlier.find_map(|group| group.standby.freshness).map(|age| (name, age)),
+                    earlier.find_map(|bundle| bundle.standby.freshness).map(|age| (name, age)),
                 );
             }
         }
         for name in names {
-            let group = self.groups.entry(name.clone()).or_insert_with(|| Group::new(&name));
-            if group.assignment.as_ref() != assignments.get(&name) {
-                group.set_assignment(assignments.get(&name).cloned(), &mut self.context);
-                group.standby.freshness = group.standby.freshness.or(ages.remove(&name));
+            let bundle = self.bundles.entry(name.clone()).or_insert_with(|| Bundle::new(&name));
+            if bundle.assignment.as_ref() != assignments.get(&name) {
+                bundle.set_assignment(assignments.get(&name).cloned(), &mut self.context);
+                bundle.standby.freshness = bundle.standby.freshness.or(ages.remove(&name));
                 self.advance(&name);
             }
         }
@@ -249,29 +250,30 @@ impl Replicator {
         self.context.now = now;
         let stream = StreamId(self.context.next_id());
         let name = request.volume().to_owned();
-        // A group is addressed by its first volume, so a request for a later one means that the hosts disagree about
+        // A bundle is addressed by its first volume, so a request for a later one means that the hosts disagree about
         // it.
-        let is_member = |group: &Group| group.volumes.iter().skip(1).any(|volume| *volume == name);
-        if self.groups.values().any(is_member) {
+        let is_member =
+            |bundle: &Bundle| bundle.volumes.iter().skip(1).any(|volume| *volume == name);
+        if self.bundles.values().any(is_member) {
             self.context.refuse(stream, "the volume belongs to another bundle on that host");
             return stream;
         }
         // A volume without an assignment can still hold data that a new service adopts.
-        let group = self.groups.entry(name.clone()).or_insert_with(|| Group::new(&name));
-        group.accept(stream, from, request, &mut self.context);
+        let bundle = self.bundles.entry(name.clone()).or_insert_with(|| Bundle::new(&name));
+        bundle.accept(stream, from, request, &mut self.context);
         self.advance(&name);
         stream
     }
 
-    /// Asks the writer of a standby copy for an early comparison, because a backup waits for one. `volume` is the first of its group.
+    /// Asks the writer of a standby copy for an early comparison, because a backup waits for one. `volume` is the first of its bundle.
     pub fn request_comparison(&mut self, now: Now, volume: &str) {
         self.context.now = now;
-        if let Some(group) = self.groups.get(volume)
-            && let Some(&VolumeRole::Secondary { writer }) = group.role()
+        if let Some(bundle) = self.bundles.get(volume)
+            && let Some(&VolumeRole::Secondary { writer }) = bundle.role()
         {
             let request = Request::Compare { volume: volume.to_owned() };
             self.context.start(
-                &group.volumes,
+                &bundle.volumes,
                 Owner::Detached,
                 Job::Notify { to: writer, request },
             );
@@ -289,9 +291,9 @@ impl Replicator {
             self.context.locked.retain(|volume| !volumes.contains(volume));
         }
         let Some(name) = volumes.first() else { return };
-        let Some(group) = self.groups.get_mut(name) else { return };
-        group.finish(owner, result, &mut self.context);
-        if std::mem::take(&mut group.made_conflict) {
+        let Some(bundle) = self.bundles.get_mut(name) else { return };
+        bundle.finish(owner, result, &mut self.context);
+        if std::mem::take(&mut bundle.made_conflict) {
             self.conflicts.request(&mut self.context);
         }
         self.advance(name);
@@ -299,15 +301,15 @@ impl Replicator {
 
     /// The state of each volume that this host has a role for, by name.
     pub fn status(&self, at: Instant) -> BTreeMap<String, Status> {
-        self.groups.values().flat_map(|group| group.status(at)).collect()
+        self.bundles.values().flat_map(|bundle| bundle.status(at)).collect()
     }
 
     fn advance(&mut self, name: &str) {
-        let Some(group) = self.groups.get_mut(name) else { return };
-        group.advance(&mut self.context);
-        group.wake = self.context.wake.take();
-        if group.is_unused() {
-            self.groups.remove(name);
+        let Some(bundle) = self.bundles.get_mut(name) else { return };
+        bundle.advance(&mut self.context);
+        bundle.wake = self.context.wake.take();
+        if bundle.is_unused() {
+            self.bundles.remove(name);
         }
     }
 }

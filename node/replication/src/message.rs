@@ -7,7 +7,7 @@ use shoal_model::io::volumes::Position;
 /// The first byte of every request.
 pub const TAG: u8 = b'f';
 
-/// `volume` is the name of a replication group's first volume.
+/// `volume` is the name of a bundle's first volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Stream the volume's data and then its changes, until either side closes the stream. The flag is set if the
@@ -21,11 +21,11 @@ pub enum Request {
     Describe { volume: String },
     /// The sender's disk has no space for a copy. No response.
     NoSpace { volume: String },
-    /// `Follow` for a group of several volumes. Since protocol 16.
-    FollowGroup { volumes: Vec<String>, whole: bool },
+    /// `Follow` for a bundle of several volumes. Since protocol 16.
+    FollowBundle { volumes: Vec<String>, whole: bool },
     /// `Follow` for existing data that is not replicated yet. Since protocol 16.
     Adopt { volume: String, whole: bool },
-    /// `Follow`, `FollowGroup` or `Adopt` from a member that understands catch-ups and dated rounds. `clock_ms` is a
+    /// `Follow`, `FollowBundle` or `Adopt` from a member that understands catch-ups and dated rounds. `clock_ms` is a
     /// reading of its monotonic clock. Since protocol 17.
     Subscribe { volumes: Vec<String>, has_valid_copy: bool, adopting: bool, clock_ms: u64 },
     /// `Confirm` with a new reading of the clock, so that drift does not add up. Since protocol 17.
@@ -57,7 +57,7 @@ pub(crate) fn take_scanned(bases: &mut Vec<u64>, count: usize) -> Vec<usize> {
 }
 
 impl Request {
-    /// Asks for the inventory of a group whose volumes have the snapshots `bases`, except those with the indexes `scanned`. A member
+    /// Asks for the inventory of a bundle whose volumes have the snapshots `bases`, except those with the indexes `scanned`. A member
     /// before protocol 22 takes their markers for snapshots that it lacks, and reads those volumes instead of using its cache.
     pub fn resume(volume: String, mut bases: Vec<u64>, scanned: &[usize]) -> Self {
         bases.extend(scanned.iter().copied().map(scan_marker));
@@ -75,7 +75,7 @@ impl Request {
             | Self::NoSpace { volume }
             | Self::Compare { volume }
             | Self::Adopt { volume, .. } => volume,
-            Self::FollowGroup { volumes, .. } | Self::Subscribe { volumes, .. } => {
+            Self::FollowBundle { volumes, .. } | Self::Subscribe { volumes, .. } => {
                 volumes.first().map_or("", String::as_str)
             }
         }
@@ -147,7 +147,7 @@ mod tests {
             (Request::Describe { volume: db() }, "660103026462"),
             (Request::NoSpace { volume: db() }, "660104026462"),
             (Request::Compare { volume: db() }, "66010a026462"),
-            (Request::FollowGroup { volumes: vec![db()], whole: true }, "6601050102646201"),
+            (Request::FollowBundle { volumes: vec![db()], whole: true }, "6601050102646201"),
             (Request::Adopt { volume: db(), whole: false }, "66010602646200"),
             (
                 Request::Subscribe {

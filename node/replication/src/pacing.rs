@@ -11,7 +11,7 @@
 //! Both also need room in the host's [`Budget`]. The duration of a round does not suffice to recognise a busy volume, because on a slow
 //! disk the syncs of the smallest round take nearly as long.
 //!
-//! A group's freezes and comparisons may take as long as those of its volumes together, so that cheap volumes make a cheap group.
+//! A bundle's freezes and comparisons may take as long as those of its volumes together, so that cheap volumes make a cheap bundle.
 //!
 //! A volume's label may set a longer interval than either. It delays only regular rounds.
 //!
@@ -37,7 +37,7 @@ const CHEAP_RATE: u64 = 2 << 20;
 const CHEAP_RATE_WITH_FREEZE: u64 = 256 << 10;
 const CHEAP_FREEZE: Millis = Millis(25);
 const CHEAP_COMPARISON: Millis = Millis(25);
-/// The last two limits apply to each volume of a group, up to this many.
+/// The last two limits apply to each volume of a bundle, up to this many.
 const MAX_COUNTED_VOLUMES: u64 = 4;
 /// Rounds or comparisons count as costly when this many in a row were not cheap. Fewer may only have waited for the disk.
 const COSTLY_STREAK: u32 = 3;
@@ -93,7 +93,7 @@ struct Round {
 
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
-    /// The size of the group, up to [`MAX_COUNTED_VOLUMES`].
+    /// The size of the bundle, up to [`MAX_COUNTED_VOLUMES`].
     volumes: u64,
     /// The freeze of the last round, or the limit of a later one that failed. `None` if changes were sent without a freeze since then.
     last_freeze: Option<Millis>,
@@ -207,7 +207,7 @@ impl Pacing {
         let is_large = bytes > max_bytes(rate);
         let has_large_snapshots = unfrozen_bytes > max_bytes(CHEAP_RATE);
         let has_long_freeze = frozen.is_some_and(|frozen| frozen > CHEAP_FREEZE * self.volumes);
-        // A standby syncs the volumes one after the other, so a group gets all the time that the bound on the loss allows.
+        // A standby syncs the volumes one after the other, so a bundle gets all the time that the bound on the loss allows.
         let max_time = if self.volumes > 1 { CHEAP_ROUND + ROUND_JITTER } else { CHEAP_ROUND };
         let is_slow = at.since(self.began_at) > max_time;
         let costly = self

@@ -1,4 +1,4 @@
-//! The host that writes a group, or wrote it last: marks the volumes, decides which data may be offered to others, and reports
+//! The host that writes a bundle, or wrote it last: marks the volumes, decides which data may be offered to others, and reports
 //! which standbys are in sync.
 //!
 //! While no task runs, the volumes' current state gets a final position. It is sealed once another host has confirmed it. A later
@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::{
-    GroupVolume, Position, VolumeAssignment, VolumeMark, VolumeReport, VolumeRole,
+    BundleVolume, Position, VolumeAssignment, VolumeMark, VolumeReport, VolumeRole,
 };
 
+use super::bundle::Bundle;
 use super::disk::{Inspection, Ticket, VolumeState};
-use super::group::Group;
 use super::in_sync::Followers;
 use super::job::Job;
 use super::recheck::Recheck;
@@ -25,8 +25,8 @@ use super::{Context, Owner};
 const REPORT_INTERVAL: Millis = Millis(1_000);
 /// A planned move waits this long for a standby to reconnect for its verification.
 const RECONNECT_TIMEOUT: Millis = Millis(10_000);
-/// The most data of a group that counts as small. A gigabit link carries it in ten seconds.
-const SMALL_GROUP_BYTES: u64 = 1 << 30;
+/// The most data of a bundle that counts as small. A gigabit link carries it in ten seconds.
+const SMALL_BUNDLE_BYTES: u64 = 1 << 30;
 
 pub(super) const EXTERNAL: &str = "the volume has mount options or another driver, so its data is not in its own directory and cannot be replicated";
 
@@ -175,7 +175,7 @@ impl Primary {
 }
 
 /// Whether the volume holds the data of the term in which this host is the recorded writer.
-fn is_current(volume: &VolumeState, member: &GroupVolume, assignment: &VolumeAssignment) -> bool {
+fn is_current(volume: &VolumeState, member: &BundleVolume, assignment: &VolumeAssignment) -> bool {
     match volume.mark {
         // A directory that was emptied is treated like one that was removed.
         Some(mark) => {
@@ -190,7 +190,7 @@ fn is_current(volume: &VolumeState, member: &GroupVolume, assignment: &VolumeAss
     }
 }
 
-impl Group {
+impl Bundle {
     /// Whether the volumes hold the latest data, given that this host is the recorded writer.
     pub(super) fn is_current(&self, inspection: &Inspection) -> bool {
         let Some(assignment) = &self.assignment else { return false };
@@ -204,7 +204,7 @@ impl Group {
         let Some((assignment, written)) = self.assignment.as_ref().zip(inspection.written()) else {
             return false;
         };
-        let is_known = |member: &GroupVolume| member.history.epochs.contains(&written.epoch);
+        let is_known = |member: &BundleVolume| member.history.epochs.contains(&written.epoch);
         written.epoch < assignment.epoch
             && assignment.volumes.iter().all(is_known)
             && inspection.any(|volume| volume.has_files)
@@ -370,7 +370,7 @@ impl Group {
     fn unreported_size(&self) -> Option<bool> {
         let VolumeRole::Primary { running: true, .. } = self.role()? else { return None };
         let sizes = self.disk.peek()?.volumes.iter().map(|volume| volume.bytes);
-        let is_small = sizes.fold(0, u64::saturating_add) <= SMALL_GROUP_BYTES;
+        let is_small = sizes.fold(0, u64::saturating_add) <= SMALL_BUNDLE_BYTES;
         (self.primary.reported_size != Some((self.epoch(), is_small))).then_some(is_small)
     }
 
@@ -393,7 +393,7 @@ impl Group {
             matches!(volume.mark, Some(VolumeMark::Written { epoch: marked }) if marked >= epoch)
                 && volume.former.is_none()
         };
-        let may_be_marked = |(volume, member): (&VolumeState, &GroupVolume)| {
+        let may_be_marked = |(volume, member): (&VolumeState, &BundleVolume)| {
             let is_known =
                 volume.mark.map_or(assignment.adopts(member), |mark| mark != VolumeMark::Filling);
             volume.exists && !volume.external && is_known

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::{
-    GroupVolume, Origin, PromotionRequest, Takeover, VolumeMark, VolumeReport, VolumeRole,
+    BundleVolume, Origin, PromotionRequest, Takeover, VolumeMark, VolumeReport, VolumeRole,
 };
 
+use super::bundle::Bundle;
 use super::disk::{Ticket, VolumeState};
 use super::election::Responses;
-use super::group::Group;
 use super::job::{Failure, Job, JobResult, Outcome};
 use super::{Context, Owner, QUICK_RETRY, RETRY};
 
@@ -58,7 +58,7 @@ struct Poll {
     responses: Responses,
 }
 
-/// One attempt to make this host the writer of a group.
+/// One attempt to make this host the writer of a bundle.
 #[derive(Debug)]
 pub(super) struct Promotion {
     number: u64,
@@ -98,7 +98,7 @@ impl Promotion {
     }
 }
 
-impl Group {
+impl Bundle {
     /// Starts, replaces or ends the promotion after a change of the assignment.
     pub(super) fn update_promotion(&mut self, context: &mut Context) {
         let Some(VolumeRole::Promoting(params)) = self.role() else {
@@ -282,7 +282,7 @@ impl Group {
         let Some(position) = inspection.volumes.iter().find_map(|volume| volume.former) else {
             return;
         };
-        let is_intact = |(volume, member): (&VolumeState, &GroupVolume)| match volume.mark {
+        let is_intact = |(volume, member): (&VolumeState, &BundleVolume)| match volume.mark {
             Some(VolumeMark::Written { epoch }) => {
                 let is_recorded =
                     epoch == assignment.epoch || member.history.epochs.contains(&epoch);

@@ -9,8 +9,8 @@ use membership::id::NodeId;
 use membership::time::Millis;
 use shoal_model::io::volumes::VolumeRole;
 
+use super::bundle::Bundle;
 use super::disk::Ticket;
-use super::group::Group;
 use super::job::{Job, JobResult, Outcome};
 use super::message::{Request, Response};
 use super::{Context, Owner};
@@ -30,7 +30,7 @@ pub(super) struct Recheck {
     pub(super) reported: u64,
 }
 
-impl Group {
+impl Bundle {
     /// Starts a recheck if the core requests one. Returns its number when it is complete and not reported yet.
     pub(super) fn advance_recheck(&mut self, context: &mut Context) -> Option<u64> {
         let &VolumeRole::Primary { recheck: Some(number), .. } = self.role()? else { return None };

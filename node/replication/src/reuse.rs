@@ -9,10 +9,10 @@
 //!
 //! In any other case, and after failures, all data is moved aside and the copy is filled from the start.
 
-use shoal_model::io::volumes::GroupVolume;
+use shoal_model::io::volumes::BundleVolume;
 
+use super::bundle::Bundle;
 use super::disk::Inspection;
-use super::group::Group;
 
 /// A volume with fewer bytes gets a whole conflict copy, which costs little and can be promoted.
 pub const MIN_PARTIAL_BYTES: u64 = 1 << 30;
@@ -50,13 +50,13 @@ impl Reuse {
     }
 }
 
-impl Group {
+impl Bundle {
     /// Whether the volumes are plain ones that a task has left in a term from which the current data descends, and one is large.
     pub(super) fn has_reusable_data(&self, inspection: &Inspection) -> bool {
         let (Some(assignment), Some(written)) = (&self.assignment, inspection.written()) else {
             return false;
         };
-        let is_suitable = |member: &GroupVolume| {
+        let is_suitable = |member: &BundleVolume| {
             let last_round = member.history.last_rounds.get(&written.epoch);
             member.size.is_none() && last_round.is_some_and(|round| *round > 0)
         };

@@ -5,7 +5,7 @@
 //!
 //! Bulk changes are read without a freeze. A member without a valid copy gets them as a fill, which overwrites its files.
 //! A valid copy must stay usable, so its member gets them as a catch-up, which takes effect with the next round.
-//! Rounds that are read from file system snapshots have no size limit, and need no catch-up. A group may have volumes of both
+//! Rounds that are read from file system snapshots have no size limit, and need no catch-up. A bundle may have volumes of both
 //! kinds. Its stream then has the catch-ups and the reread of the one, and the scrub of the other.
 
 mod heartbeat;
@@ -17,8 +17,8 @@ use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::Position;
 
 use self::heartbeat::{Haste, Heartbeat};
+use super::bundle::Bundle;
 use super::disk::Ticket;
-use super::group::Group;
 use super::job::{Failure, Job, JobResult, Outcome, StreamId};
 use super::message::{DatedRound, Response, UNKNOWN_TIME};
 use super::pacing::Pacing;
@@ -271,7 +271,7 @@ impl Sender {
         &mut self,
         stream: StreamId,
         offer: &Offer,
-        group: &Group,
+        bundle: &Bundle,
         context: &mut Context,
     ) {
         // While a task writes, a round waits for the confirmation of the one before. A final round does not.
@@ -279,8 +279,8 @@ impl Sender {
         if !is_unconfirmed {
             self.pacing.note_confirmed(context.now.at, &mut context.round_budget);
         }
-        let is_forced = self.needs_new_position(group.epoch());
-        let min_interval = group.min_interval();
+        let is_forced = self.needs_new_position(bundle.epoch());
+        let min_interval = bundle.min_interval();
         let due_at = self.pacing.next_round(is_forced || self.is_awaited, min_interval);
         let (final_position, fingerprints) = match offer {
             Offer::Live if !is_unconfirmed && context.is_due(due_at) => (None, None),
@@ -293,7 +293,7 @@ impl Sender {
             self.send_bulk(stream, 1);
         }
         if self.step == Step::Idle && context.is_due(self.retry_at) {
-            let max_freeze = self.pacing.limit(group.policy().max_freeze());
+            let max_freeze = self.pacing.limit(bundle.policy().max_freeze());
             let since = self.clock.advance_to(context.now.at);
             let is_awaited = std::mem::take(&mut self.is_awaited);
             let force = is_forced || final_position.is_some();
@@ -347,7 +347,7 @@ impl Sender {
     }
 }
 
-impl Group {
+impl Bundle {
     /// Opens a stream to a member that asks for the volumes.
     pub(super) fn accept_follower(
         &mut self,

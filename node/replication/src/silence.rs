@@ -11,7 +11,7 @@ use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::VolumeRole;
 
-use super::group::Group;
+use super::bundle::Bundle;
 use super::job::{Failure, Job, JobResult};
 use super::message::Request;
 use super::{Context, Owner};
@@ -54,7 +54,7 @@ impl Silence {
     }
 }
 
-impl Group {
+impl Bundle {
     /// Starts and stops asking hosts after the core has changed the list of those that it believes to be down.
     pub(super) fn update_silence(&mut self, context: &mut Context) {
         let suspects = match &self.assignment {

@@ -13,9 +13,9 @@ use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::{Position, VolumeAssignment, VolumeMark, VolumeRole};
 use shoal_model::spec::volume_size::SIZE;
 
+use super::bundle::Bundle;
 use super::disk::{Inspection, Ticket};
 use super::freshness::Freshness;
-use super::group::Group;
 use super::job::{Failure, Job, StreamId};
 use super::message::{DatedRound, Request, take_scanned};
 use super::primary::EXTERNAL;
@@ -296,7 +296,7 @@ fn find_damage(inspection: &Inspection, confirmed: Option<Position>) -> Option<S
     inspection.describe_use_of_copy(is_kept).or(change.map(str::to_owned))
 }
 
-impl Group {
+impl Bundle {
     /// Keeps a stream from the source open while the local copy is intact, and starts the jobs that the stream waits for.
     pub(super) fn advance_standby(&mut self, context: &mut Context) {
         let Some(source) = self.update_source(context) else { return };
@@ -404,7 +404,7 @@ impl Group {
         } else if adopting {
             Request::Adopt { volume, whole: has_valid_copy }
         } else if volumes.len() > 1 {
-            Request::FollowGroup { volumes, whole: has_valid_copy }
+            Request::FollowBundle { volumes, whole: has_valid_copy }
         } else {
             Request::Follow { volume, whole: has_valid_copy }
         }

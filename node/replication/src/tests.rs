@@ -2,7 +2,7 @@
 
 use membership::time::Wall;
 use shoal_model::io::volumes::{
-    GroupVolume, History, PromotionRequest, VolumeAssignment, VolumeMark, VolumeReport, VolumeRole,
+    BundleVolume, History, PromotionRequest, VolumeAssignment, VolumeMark, VolumeReport, VolumeRole,
 };
 use shoal_model::spec::volume_policy::VolumePolicy;
 
@@ -25,7 +25,7 @@ fn now(ms: u64) -> Now {
 }
 
 fn assign(role: VolumeRole) -> VolumeAssignments {
-    let volumes = vec![GroupVolume { name: "db".into(), history: History::default(), size: None }];
+    let volumes = vec![BundleVolume { name: "db".into(), history: History::default(), size: None }];
     let assignment = VolumeAssignment {
         volumes,
         epoch: 0,

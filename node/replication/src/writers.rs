@@ -9,8 +9,8 @@
 use shoal_model::io::volumes::VolumeMark;
 
 use super::Context;
+use super::bundle::Bundle;
 use super::disk::Inspection;
-use super::group::Group;
 use super::job::Job;
 
 /// A running container that mounts a volume read-write.
@@ -85,7 +85,7 @@ impl Inspection {
     }
 }
 
-impl Group {
+impl Bundle {
     /// Reports that final rounds keep failing, if a container may be the cause.
     pub(super) fn note_unsettled_volume(&mut self) {
         if let Some(inspection) =

@@ -11,7 +11,7 @@
 //! | `staged`, `committed`, `journal`, `applied` | a round in progress; see [`crate::journal::Stage`] |
 //! | `aside/` | hard links to files that the round moves |
 //! | `spool/` | pages that arrived ahead of the round; see [`crate::spool`] |
-//! | `log` | a link to the group's log of small rounds; see [`log`] |
+//! | `log` | a link to the bundle's log of small rounds; see [`log`] |
 //! | `hashes` | the page hashes of a large volume; see [`crate::hash_cache`] |
 //! | `differs` | exists from a failed scrub until the repair; see [`crate::damage`] |
 
@@ -39,7 +39,7 @@ use crate::steps::Trailer;
 use crate::tree::Tree;
 use crate::{Error, HashCache, Mark, Position, crash, damage, inventory, seal};
 
-/// The standby copy of one volume. Only one may be open for a directory. [`crate::Target`] is a group of these.
+/// The standby copy of one volume. Only one may be open for a directory. [`crate::Target`] is a bundle of these.
 #[derive(Debug)]
 pub struct Copy {
     root: PathBuf,

@@ -17,8 +17,8 @@ pub(crate) fn point() {
 
 #[cfg(test)]
 mod tests {
+    mod bundles;
     mod divergence;
-    mod groups;
     mod log;
     #[cfg(feature = "own-disks")]
     mod own_disk;

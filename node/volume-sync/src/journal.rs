@@ -30,7 +30,7 @@ const NAMES_PER_PART: usize = 100_000;
 /// The progress of a round in one volume. A rename advances it to the next stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// Received. It takes effect only if another volume of the group has committed the same round.
+    /// Received. It takes effect only if another volume of the bundle has committed the same round.
     Staged,
     /// Committed. No content has changed yet.
     Committed,
@@ -94,7 +94,7 @@ pub(crate) struct Plan {
     /// The mark that the round starts from. A different mark means that an older release has since modified the
     /// directory.
     pub(crate) from: Option<StoredMark>,
-    /// The metadata directories of the group's other volumes, so that a volume recovers correctly even when opened
+    /// The metadata directories of the bundle's other volumes, so that a volume recovers correctly even when opened
     /// alone.
     pub(crate) peers: Vec<Vec<u8>>,
     pub(crate) expected: Expected,

@@ -24,7 +24,7 @@
 //! ```
 //!
 //! A [`SnapshotSource`] writes the same streams from btrfs snapshots, without walking the volume. A [`MixedSource`] combines
-//! both methods in one group.
+//! both methods in one bundle.
 //!
 //! All functions block on disk IO, so call them from threads that may block.
 //!
@@ -38,7 +38,7 @@
 //! | position | a point in a volume's history: the epoch identifies the writer, and the round increases within it |
 //! | mark | a directory's state: a copy at a position, being filled, or written to since an epoch |
 //! | seal | the fingerprint of a copy's metadata, which reveals changes made by other processes |
-//! | group | volumes that are replicated as one unit, from a [`Source`] to a [`Target`] |
+//! | bundle | volumes that are replicated as one unit, from a [`Source`] to a [`Target`] |
 //! | inventory | a copy's contents, as page hashes |
 //! | pre-scan | writeback of changed pages without a freeze ([`Original::prescan`]), so that later writes change timestamps |
 //! | active set | the files of a tracked volume that can change without an event; see [`track_changes`] |
@@ -121,7 +121,7 @@ pub use mark::{Mark, Position};
 pub use original::{Difference, Original};
 pub use skipped::find_skipped;
 pub use snapshot::{Writers, snapshot};
-pub use source::{GroupDifference, Source};
+pub use source::{BundleDifference, Source};
 pub use spill::set_spill_directory;
 pub use subvolume::mixed::{LockedSource, MixedRound, MixedSource};
 pub use subvolume::source::{Bases, Capture, Pause, SentRound, SnapshotSource};

@@ -180,7 +180,7 @@ impl Original {
         }
     }
 
-    /// The part of [`Self::prescan`] that does not depend on the other volumes of a group.
+    /// The part of [`Self::prescan`] that does not depend on the other volumes of a bundle.
     pub(crate) fn find_changes(&mut self) -> Result<(bool, Walk), Error> {
         let tree = Tree::open(&self.root)?;
         let mut known = 0;

@@ -155,7 +155,7 @@ pub(crate) fn write<T: Send>(
 
 /// Like [`write`], for any number of [`BlockWriter::stream`]s. The last stream ends only if `read` succeeds, so a
 /// receiver never
-/// gets a complete group from a failed read.
+/// gets a complete bundle from a failed read.
 pub(crate) fn write_all<T: Send>(
     content: StreamKind,
     out: &mut dyn Write,

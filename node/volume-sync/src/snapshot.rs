@@ -1,4 +1,4 @@
-//! A crash-consistent local copy of a group of volumes whose containers keep running.
+//! A crash-consistent local copy of a bundle of volumes whose containers keep running.
 //!
 //! Most data is copied without freezing. The remainder is read under a freeze, and the permitted freeze grows only if shorter
 //! ones were not enough.
@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::{
-    Dirs, Error, FreezeError, Frozen, GroupDifference, Position, Source, Survey, Target,
+    BundleDifference, Dirs, Error, FreezeError, Frozen, Position, Source, Survey, Target,
     WriterProbe,
 };
 
@@ -131,9 +131,9 @@ fn require_unchanged(
 
 /// Runs `write` in another thread, and gives its output to `read`.
 pub(crate) fn piped(
-    write: impl FnOnce(&mut dyn Write) -> Result<GroupDifference, Error> + Send,
+    write: impl FnOnce(&mut dyn Write) -> Result<BundleDifference, Error> + Send,
     read: impl FnOnce(&mut dyn Read) -> Result<(), Error>,
-) -> Result<GroupDifference, Error> {
+) -> Result<BundleDifference, Error> {
     let (mut from, out) = io::pipe().map_err(Error::Stream)?;
     thread::scope(|scope| {
         let writing = scope.spawn(move || write(&mut BufWriter::new(out)));

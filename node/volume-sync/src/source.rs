@@ -1,5 +1,5 @@
-//! The writer's side of a group of volumes. All of them are read under one freeze, so a round is consistent across the
-//! group.
+//! The writer's side of a bundle of volumes. All of them are read under one freeze, so a round is consistent across the
+//! bundle.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use crate::original::{self, BeforeThaw, Difference};
 use crate::{Dirs, Error, Frozen, HashCache, Original, WriterProbe};
 
-/// A group of volumes that tasks write to, and their known contents on one standby.
+/// A bundle of volumes that tasks write to, and their known contents on one standby.
 #[derive(Debug)]
 pub struct Source {
     pub(crate) originals: Vec<Original>,
 }
 
-/// The differences of all volumes of a group.
+/// The differences of all volumes of a bundle.
 #[derive(Debug)]
-pub struct GroupDifference {
+pub struct BundleDifference {
     /// Bytes that were read.
     pub read: u64,
     /// Bytes of pages that differ, before compression.
@@ -28,7 +28,7 @@ pub struct GroupDifference {
     parts: Vec<Difference>,
 }
 
-impl GroupDifference {
+impl BundleDifference {
     fn new(parts: Vec<Difference>) -> Self {
         Self {
             read: parts.iter().map(|part| part.read).sum(),
@@ -49,9 +49,9 @@ impl Source {
     /// Starts from the standby's inventory ([`crate::Target::inventory`]).
     ///
     /// # Errors
-    /// When the inventory is damaged or has fewer volumes than the group.
-    pub fn from_inventory(group: &[Dirs], inventory: &mut dyn Read) -> Result<Self, Error> {
-        let originals = group.iter().map(|dirs| Original::from_inventory(&dirs.data, inventory));
+    /// When the inventory is damaged or has fewer volumes than the bundle.
+    pub fn from_inventory(bundle: &[Dirs], inventory: &mut dyn Read) -> Result<Self, Error> {
+        let originals = bundle.iter().map(|dirs| Original::from_inventory(&dirs.data, inventory));
         Ok(Self { originals: originals.collect::<Result<_, _>>()? })
     }
 
@@ -66,7 +66,7 @@ impl Source {
         Self { originals: originals.collect() }
     }
 
-    /// See [`Original::watch_writers`]. `probe_of` gets the index of each volume in the group.
+    /// See [`Original::watch_writers`]. `probe_of` gets the index of each volume in the bundle.
     #[must_use]
     pub fn watch_writers(mut self, probe_of: impl Fn(usize) -> WriterProbe) -> Self {
         for (index, original) in self.originals.iter_mut().enumerate() {
@@ -128,7 +128,7 @@ impl Source {
         &mut self,
         out: &mut dyn Write,
         until: Option<Instant>,
-    ) -> Result<GroupDifference, Error> {
+    ) -> Result<BundleDifference, Error> {
         self.write(out, until, None, &mut |_| Ok(()))
     }
 
@@ -141,7 +141,7 @@ impl Source {
         frozen: Frozen<'_>,
         out: &mut dyn Write,
         until: Option<Instant>,
-    ) -> Result<GroupDifference, Error> {
+    ) -> Result<BundleDifference, Error> {
         self.write(out, until, Some(frozen), &mut |_| Ok(()))
     }
 
@@ -151,18 +151,18 @@ impl Source {
         until: Option<Instant>,
         frozen: Option<Frozen<'_>>,
         before_thaw: BeforeThaw<'_>,
-    ) -> Result<GroupDifference, Error> {
+    ) -> Result<BundleDifference, Error> {
         original::write(&mut self.originals, out, until, frozen, before_thaw)
-            .map(GroupDifference::new)
+            .map(BundleDifference::new)
     }
 
     /// Writes an empty difference, for volumes in which a pre-scan has found no change.
-    pub(crate) fn write_unchanged(&self, out: &mut dyn Write) -> Result<GroupDifference, Error> {
-        original::write_unchanged(&self.originals, out).map(GroupDifference::new)
+    pub(crate) fn write_unchanged(&self, out: &mut dyn Write) -> Result<BundleDifference, Error> {
+        original::write_unchanged(&self.originals, out).map(BundleDifference::new)
     }
 
     /// Records that the standby has applied the difference.
-    pub fn accept(&mut self, difference: GroupDifference) {
+    pub fn accept(&mut self, difference: BundleDifference) {
         for (original, part) in self.originals.iter_mut().zip(difference.parts) {
             original.accept(part);
         }

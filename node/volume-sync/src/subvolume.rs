@@ -6,7 +6,7 @@
 //! | module | role |
 //! | --- | --- |
 //! | `source` | one outgoing stream: takes the snapshots and writes the rounds |
-//! | `mixed` | the same for a group that also has plain directories |
+//! | `mixed` | the same for a bundle that also has plain directories |
 //! | `difference`, `encoder` | the steps that lead from a snapshot or an inventory to a snapshot |
 //! | `scrub` | the background comparison of the content |
 //! | `store` | the retained snapshots of a volume, and their fingerprints |

@@ -1,7 +1,7 @@
-//! The standby side of a group of volumes, and the state of volumes on disk.
+//! The standby side of a bundle of volumes, and the state of volumes on disk.
 //!
-//! A group's stream is the streams of its volumes, one after the other. Each volume has its own mark and seal. Only rounds are
-//! atomic across the group: a crash during another operation can leave different marks, each correct for its volume.
+//! A bundle's stream is the streams of its volumes, one after the other. Each volume has its own mark and seal. Only rounds are
+//! atomic across the bundle: a crash during another operation can leave different marks, each correct for its volume.
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -52,8 +52,8 @@ pub struct Inspection {
 ///
 /// # Errors
 /// When a data directory is missing or unreadable, or a committed round cannot be applied.
-pub fn inspect(group: &[Dirs]) -> Result<Vec<Inspection>, Error> {
-    group.iter().map(|dirs| finish_round(dirs).and_then(|()| peek_tracked(dirs))).collect()
+pub fn inspect(bundle: &[Dirs]) -> Result<Vec<Inspection>, Error> {
+    bundle.iter().map(|dirs| finish_round(dirs).and_then(|()| peek_tracked(dirs))).collect()
 }
 
 /// The read-only half of [`inspect`], which may run at any time. While a round is being applied, or waits to be finished after a
@@ -129,8 +129,8 @@ fn finish_round(dirs: &Dirs) -> Result<(), Error> {
 ///
 /// # Errors
 /// When the disk fails, or a committed round cannot be applied.
-pub fn unmark(group: &[Dirs]) -> Result<(), Error> {
-    for dirs in group.iter().filter(|dirs| dirs.meta_dir.exists()) {
+pub fn unmark(bundle: &[Dirs]) -> Result<(), Error> {
+    for dirs in bundle.iter().filter(|dirs| dirs.meta_dir.exists()) {
         log::close(&dirs.meta_dir)?;
         finish_round(dirs)?;
         Stage::ALL.into_iter().try_for_each(|stage| stage.remove(&dirs.meta_dir))?;
@@ -145,7 +145,7 @@ pub fn unmark(group: &[Dirs]) -> Result<(), Error> {
     Ok(())
 }
 
-/// The standby copies of a group of volumes. Every operation reloads the marks, so [`inspect`] and [`unmark`] may be
+/// The standby copies of a bundle of volumes. Every operation reloads the marks, so [`inspect`] and [`unmark`] may be
 /// called
 /// between operations.
 #[derive(Debug)]
@@ -159,8 +159,8 @@ impl Target {
     ///
     /// # Errors
     /// When a disk fails or is full.
-    pub fn open(group: &[Dirs]) -> Result<Self, Error> {
-        let copies = group.iter().map(|dirs| Copy::open(&dirs.data, &dirs.meta_dir));
+    pub fn open(bundle: &[Dirs]) -> Result<Self, Error> {
+        let copies = bundle.iter().map(|dirs| Copy::open(&dirs.data, &dirs.meta_dir));
         Ok(Self { copies: copies.collect::<Result<_, _>>()?, log: LogWriter::default() })
     }
 
@@ -315,9 +315,9 @@ impl Target {
     ///
     /// # Errors
     /// See [`inspect`].
-    pub fn inspect(&self, group: &[Dirs]) -> Result<Vec<Inspection>, Error> {
+    pub fn inspect(&self, bundle: &[Dirs]) -> Result<Vec<Inspection>, Error> {
         if !self.log.has_rounds() {
-            return inspect(group);
+            return inspect(bundle);
         }
         let inspect_volume = |dirs: &Dirs| {
             let logged = log::while_pending(&dirs.meta_dir, |position| {
@@ -328,7 +328,7 @@ impl Target {
             })?;
             logged.map_or_else(|| Ok(inspect(std::slice::from_ref(dirs))?[0]), Ok)
         };
-        group.iter().map(inspect_volume).collect()
+        bundle.iter().map(inspect_volume).collect()
     }
 
     /// Marks the volumes as written by a task: they are not copies until they are sealed again.
@@ -351,7 +351,7 @@ impl Target {
             let (given, volumes) = (fingerprints.len(), self.copies.len());
             let cause = format!("{given} fingerprints were given for {volumes} volumes");
             let cause = io::Error::new(io::ErrorKind::InvalidInput, cause);
-            return Err(Error::File { action: "seal", path: "a group".into(), cause });
+            return Err(Error::File { action: "seal", path: "a bundle".into(), cause });
         }
         self.recover()?;
         if self.copies.iter().any(Copy::is_filling) {

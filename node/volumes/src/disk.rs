@@ -39,12 +39,12 @@ pub(crate) const RETAINED_FILE: &str = "shoal-retained";
 /// This file next to a staging volume's data shows that the import is complete, and has become a conflict copy.
 pub(crate) const IMPORTED_FILE: &str = "shoal-imported";
 
-/// The open copy of a volume group. It stays open after the inventory, because each diff builds on the previous diff.
+/// The open copy of a bundle. It stays open after the inventory, because each diff builds on the previous diff.
 type OpenTarget = Arc<tokio::sync::Mutex<Option<Target>>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Disks {
-    /// Keyed by the group's first volume. The lock also makes a job wait for disk work that a cancelled job has left
+    /// Keyed by the bundle's first volume. The lock also makes a job wait for disk work that a cancelled job has left
     /// running.
     pub(super) targets: Mutex<BTreeMap<String, OpenTarget>>,
     /// The directory in which the engine keeps volumes, once it is known.
@@ -58,9 +58,9 @@ impl Disks {
         locked(&self.root).clone()
     }
 
-    /// Replication does not touch the group's directories while the result exists.
-    pub(super) async fn lock(&self, group: &[String]) -> OwnedMutexGuard<Option<Target>> {
-        let first = group.first().cloned().unwrap_or_default();
+    /// Replication does not touch the bundle's directories while the result exists.
+    pub(super) async fn lock(&self, bundle: &[String]) -> OwnedMutexGuard<Option<Target>> {
+        let first = bundle.first().cloned().unwrap_or_default();
         let target = {
             let mut targets = locked(&self.targets);
             // Unused entries would add up, because each conflict copy has a new name.
@@ -83,19 +83,19 @@ pub(super) struct LocalVolumes {
     pub(super) status: SharedStatus,
 }
 
-fn has_only_images(group: &[Dirs]) -> bool {
-    group.iter().all(|dirs| Image::of(&dirs.data).exists())
+fn has_only_images(bundle: &[Dirs]) -> bool {
+    bundle.iter().all(|dirs| Image::of(&dirs.data).exists())
 }
 
-/// The failure of a job that stores another host's data in `group`.
-pub(super) fn disk_failure(group: &[Dirs], error: shoal_volume_sync::Error) -> Failure {
+/// The failure of a job that stores another host's data in `bundle`.
+pub(super) fn disk_failure(bundle: &[Dirs], error: shoal_volume_sync::Error) -> Failure {
     let is_in_image = |path: &Path| {
         let is_inside = |dirs: &&Dirs| dirs.data.parent().is_some_and(|dir| path.starts_with(dir));
-        group.iter().filter(is_inside).any(|dirs| Image::of(&dirs.data).exists())
+        bundle.iter().filter(is_inside).any(|dirs| Image::of(&dirs.data).exists())
     };
     if !error.is_full() {
         failure(error)
-    } else if has_only_images(group) || error.full_path().is_some_and(is_in_image) {
+    } else if has_only_images(bundle) || error.full_path().is_some_and(is_in_image) {
         Failure::ImageFull
     } else {
         Failure::NoSpace
@@ -143,13 +143,13 @@ impl LocalVolumes {
         Self { engine, anchor, disks, sized, status }
     }
 
-    /// Runs `work` on a blocking thread, with exclusive access to the group's directories.
+    /// Runs `work` on a blocking thread, with exclusive access to the bundle's directories.
     pub(super) async fn on_disk<T: Send + 'static>(
         &self,
-        group: &[String],
+        bundle: &[String],
         work: impl FnOnce(&mut Option<Target>) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
-        let mut target = self.disks.lock(group).await;
+        let mut target = self.disks.lock(bundle).await;
         blocking(move || work(&mut target)).await
     }
 
@@ -178,21 +178,21 @@ impl LocalVolumes {
         Ok(dirs_of(paths.require_visible()?))
     }
 
-    pub(super) async fn group_dirs(
+    pub(super) async fn bundle_dirs(
         &self,
         volumes: &[String],
         create: Option<&Labels>,
     ) -> Result<Vec<Dirs>, Failure> {
-        let mut group = Vec::new();
+        let mut bundle = Vec::new();
         for volume in volumes {
             let as_copy = || [(COPY_LABEL.to_owned(), String::new())].into();
             let labels = create.map(|labels| labels.get(volume).cloned().unwrap_or_else(as_copy));
-            group.push(self.dirs(volume, labels).await?);
+            bundle.push(self.dirs(volume, labels).await?);
         }
-        Ok(group)
+        Ok(bundle)
     }
 
-    /// Gives the group's new volumes their images. `create` is as for [`Self::group_dirs`].
+    /// Gives the bundle's new volumes their images. `create` is as for [`Self::bundle_dirs`].
     pub(super) async fn create_images(
         &self,
         volumes: &[String],
@@ -207,7 +207,7 @@ impl LocalVolumes {
         }
         for volume in volumes {
             let Some(size) = sized::size_of(assignments, volume) else { continue };
-            for dirs in self.group_dirs(std::slice::from_ref(volume), create).await? {
+            for dirs in self.bundle_dirs(std::slice::from_ref(volume), create).await? {
                 let _guard = self.disks.lock(volumes).await;
                 *locked(&self.disks.root) = dirs.data.ancestors().nth(2).map(Path::to_owned);
                 self.sized.create_image(volume, &Image::of(&dirs.data), size).await;
@@ -234,7 +234,11 @@ impl LocalVolumes {
         Ok(Inspection { volumes: states, free, writers })
     }
 
-    async fn inspect_volume(&self, group: &[String], volume: &str) -> Result<VolumeState, Failure> {
+    async fn inspect_volume(
+        &self,
+        bundle: &[String],
+        volume: &str,
+    ) -> Result<VolumeState, Failure> {
         let Some(found) = self.engine.inspect(volume).await? else {
             return Ok(VolumeState::default());
         };
@@ -250,7 +254,7 @@ impl LocalVolumes {
         let untracked = shoal_volume_sync::track_changes(&dirs[0].data);
         // A standby's reason would make its copy count as unhealthy, so there the log has to do.
         self.status.set_tracking_problem(volume, if in_use { untracked } else { None });
-        let inspecting = self.on_disk(group, move |target| {
+        let inspecting = self.on_disk(bundle, move |target| {
             let found = match target {
                 Some(target) => target.inspect(&dirs),
                 None => shoal_volume_sync::inspect(&dirs),
@@ -287,12 +291,12 @@ impl LocalVolumes {
         create: Option<Labels>,
         accept_damage: bool,
     ) -> Result<(), Failure> {
-        let group = self.group_dirs(volumes, create.as_ref()).await?;
-        self.mark(volumes, group, move |group| {
-            DivergentRound::remove_drafts(group);
-            Target::open(group)?.begin_writing(epoch)?;
+        let bundle = self.bundle_dirs(volumes, create.as_ref()).await?;
+        self.mark(volumes, bundle, move |bundle| {
+            DivergentRound::remove_drafts(bundle);
+            Target::open(bundle)?.begin_writing(epoch)?;
             if accept_damage {
-                group.iter().try_for_each(|dirs| damage::clear(&dirs.data, &dirs.meta_dir))?;
+                bundle.iter().try_for_each(|dirs| damage::clear(&dirs.data, &dirs.meta_dir))?;
             }
             Ok(())
         })
@@ -305,23 +309,24 @@ impl LocalVolumes {
         position: Position,
         fingerprints: Vec<u64>,
     ) -> Result<(), Failure> {
-        let group = self.group_dirs(volumes, None).await?;
-        let seal = move |group: &[Dirs]| Target::open(group)?.seal(stored(position), &fingerprints);
-        self.mark(volumes, group, seal).await
+        let bundle = self.bundle_dirs(volumes, None).await?;
+        let seal =
+            move |bundle: &[Dirs]| Target::open(bundle)?.seal(stored(position), &fingerprints);
+        self.mark(volumes, bundle, seal).await
     }
 
-    /// Writes the marks of a group, also into a full image.
+    /// Writes the marks of a bundle, also into a full image.
     async fn mark(
         &self,
         volumes: &[String],
-        group: Vec<Dirs>,
+        bundle: Vec<Dirs>,
         write: impl Fn(&[Dirs]) -> Result<(), shoal_volume_sync::Error> + Send + 'static,
     ) -> Result<(), Failure> {
         self.on_disk(volumes, move |target| {
             *target = None;
-            let images = group.iter().map(|dirs| Image::of(&dirs.data)).filter(Image::exists);
-            match reserve::spend_on(&Vec::from_iter(images), || write(&group)) {
-                Err(error) if error.is_full() && has_only_images(&group) => Err(failure(format!(
+            let images = bundle.iter().map(|dirs| Image::of(&dirs.data)).filter(Image::exists);
+            match reserve::spend_on(&Vec::from_iter(images), || write(&bundle)) {
+                Err(error) if error.is_full() && has_only_images(&bundle) => Err(failure(format!(
                     "the image has no space to record the volume's state: raise the label {SIZE}"
                 ))),
                 Err(error) if error.is_full() => {
@@ -333,18 +338,18 @@ impl LocalVolumes {
         .await
     }
 
-    pub(super) async fn unmark(&self, group: &[String], volume: &str) -> Result<(), Failure> {
+    pub(super) async fn unmark(&self, bundle: &[String], volume: &str) -> Result<(), Failure> {
         let dirs = [self.dirs(volume, None).await?];
-        self.change(group, move || shoal_volume_sync::unmark(&dirs)).await
+        self.change(bundle, move || shoal_volume_sync::unmark(&dirs)).await
     }
 
     /// Changes the directories outside of a stream, which invalidates the sequence of diffs.
     async fn change(
         &self,
-        group: &[String],
+        bundle: &[String],
         work: impl FnOnce() -> Result<(), shoal_volume_sync::Error> + Send + 'static,
     ) -> Result<(), Failure> {
-        self.on_disk(group, move |target| {
+        self.on_disk(bundle, move |target| {
             *target = None;
             work().map_err(failure)
         })
@@ -353,7 +358,7 @@ impl LocalVolumes {
 
     pub(super) async fn keep_as_conflict(
         &self,
-        group: &[String],
+        bundle: &[String],
         volume: &str,
     ) -> Result<(), Failure> {
         let volume_dirs = self.dirs(volume, None).await?;
@@ -361,7 +366,7 @@ impl LocalVolumes {
             create_conflict_volume(&self.engine, volume, Extent::Whole).await?;
         let conflict_dir = ConflictCopyDir::at(&conflict_dirs.data, &conflict_dirs.metadata);
         // A conversion must not come between this check and the move.
-        let mut target = self.disks.lock(group).await;
+        let mut target = self.disks.lock(bundle).await;
         *target = None;
         let image = Image::of(&volume_dirs.data);
         if image.exists() {
@@ -379,7 +384,7 @@ impl LocalVolumes {
 
     pub(super) async fn restore(
         &self,
-        group: &[String],
+        bundle: &[String],
         volume: &str,
         from: &str,
     ) -> Result<(), Failure> {
@@ -402,13 +407,13 @@ impl LocalVolumes {
         let volume_dirs =
             self.dirs(volume, Some([(COPY_LABEL.to_owned(), String::new())].into())).await?;
         if has_files(&volume_dirs)? {
-            self.keep_as_conflict(group, volume).await?;
+            self.keep_as_conflict(bundle, volume).await?;
         }
         let both = [volume_dirs.clone(), source.clone()];
-        self.change(group, move || shoal_volume_sync::unmark(&both)).await?;
+        self.change(bundle, move || shoal_volume_sync::unmark(&both)).await?;
         let (image, source_image) = (Image::of(&volume_dirs.data), Image::of(&source.data));
         if image.exists() || source_image.exists() {
-            let _guard = self.disks.lock(group).await;
+            let _guard = self.disks.lock(bundle).await;
             if has_files(&volume_dirs)? {
                 return Err("files have appeared in the volume".into());
             }
@@ -417,7 +422,7 @@ impl LocalVolumes {
             let _ = ConflictCopyDir::at(&volume_dirs.data, &volume_dirs.meta_dir).dismiss();
         } else {
             let source = ConflictCopyDir::at(&source.data, &source.meta_dir);
-            self.change(group, move || source.restore(&volume_dirs.data, &volume_dirs.meta_dir))
+            self.change(bundle, move || source.restore(&volume_dirs.data, &volume_dirs.meta_dir))
                 .await?;
         }
         info!(volume, from, "the volume's content was replaced");

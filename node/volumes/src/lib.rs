@@ -253,7 +253,7 @@ impl ReplicationDriver {
                 all.contains_key(&name)
                     || all
                         .values()
-                        .flat_map(|group| &group.volumes)
+                        .flat_map(|bundle| &bundle.volumes)
                         .any(|volume| volume.name == name)
             };
             if !is_replicated() {

@@ -32,37 +32,37 @@ fn apply(slot: &mut Option<Target>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Applies a group's log without waiting for its other disk jobs.
-pub(super) async fn apply_to_files(group: Vec<Dirs>) -> Result<(), Failure> {
+/// Applies a bundle's log without waiting for its other disk jobs.
+pub(super) async fn apply_to_files(bundle: Vec<Dirs>) -> Result<(), Failure> {
     let apply = |dirs: &Dirs| shoal_volume_sync::apply_log(&dirs.meta_dir).map_err(failure);
-    blocking(move || group.iter().try_for_each(apply)).await
+    blocking(move || bundle.iter().try_for_each(apply)).await
 }
 
 impl LocalVolumes {
-    /// Returns the directory for the group's log, or `None` if its files have to follow every round.
+    /// Returns the directory for the bundle's log, or `None` if its files have to follow every round.
     pub(super) fn log_dir(
         &self,
         volumes: &[String],
         assignments: &AssignmentWatch,
     ) -> Option<PathBuf> {
         let all = Arc::clone(&assignments.borrow());
-        let group = all.get(volumes.first()?)?;
+        let bundle = all.get(volumes.first()?)?;
         // After a failover, a standby continues from a snapshot that it has in common with the new writer. Batches would
         // leave none, and both would read all data.
-        let needs_snapshots =
-            group.has_several_standbys && group.volumes.iter().any(|volume| volume.size.is_some());
-        let is_standby = matches!(group.role, VolumeRole::Secondary { .. });
+        let needs_snapshots = bundle.has_several_standbys
+            && bundle.volumes.iter().any(|volume| volume.size.is_some());
+        let is_standby = matches!(bundle.role, VolumeRole::Secondary { .. });
         if is_standby && !needs_snapshots { self.disks.root() } else { None }
     }
 
-    /// Applies the rounds that the group's stream has logged.
+    /// Applies the rounds that the bundle's stream has logged.
     pub(super) async fn apply_log(&self, volumes: &[String]) -> Result<(), Failure> {
         self.on_disk(volumes, apply).await
     }
 }
 
 impl Disks {
-    /// Starts to apply the logs that are due. A group whose disk is busy has its turn at a later call.
+    /// Starts to apply the logs that are due. A bundle whose disk is busy has its turn at a later call.
     pub(super) fn apply_due_logs(&self, now: Instant) {
         for (volume, target) in locked(&self.targets).iter() {
             let Ok(mut slot) = Arc::clone(target).try_lock_owned() else { continue };

@@ -1,4 +1,4 @@
-//! The sending jobs for a group whose volumes all have btrfs snapshots. [`crate::transfer`] has those for other groups.
+//! The sending jobs for a bundle whose volumes all have btrfs snapshots. [`crate::transfer`] has those for other bundles.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -34,12 +34,12 @@ pub(super) struct SpaceWatch {
 impl SpaceWatch {
     /// Watches the volumes whose indexes are not in `scanned`. Returns `None` if there are none.
     pub(super) fn start(
-        group: &[Dirs],
+        bundle: &[Dirs],
         scanned: &[usize],
         names: &[String],
         status: &SharedStatus,
     ) -> Option<Self> {
-        let watched = group.iter().enumerate().filter(|(index, _)| !scanned.contains(index));
+        let watched = bundle.iter().enumerate().filter(|(index, _)| !scanned.contains(index));
         let volumes =
             Vec::from_iter(watched.map(|(_, dirs)| (dirs.data.clone(), free(&dirs.data))));
         if volumes.is_empty() {

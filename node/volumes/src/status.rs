@@ -24,7 +24,7 @@ pub struct SharedStatus {
     observed: Arc<Mutex<BTreeMap<String, Observations>>>,
     /// The time that `states` describes. Like all such times, it is a reading of [`since_boot`], which counts a suspension.
     published_at: watch::Sender<Duration>,
-    /// The groups whose writer is to be asked for an early comparison, each by its first volume.
+    /// The bundles whose writer is to be asked for an early comparison, each by its first volume.
     awaited: watch::Sender<BTreeSet<String>>,
 }
 
@@ -65,7 +65,7 @@ impl SharedStatus {
         self.awaited.send_modify(|awaited| awaited.extend(names.first().cloned()));
     }
 
-    /// Waits for calls of [`Self::request_comparison`], and returns their groups. It is safe to cancel.
+    /// Waits for calls of [`Self::request_comparison`], and returns their bundles. It is safe to cancel.
     pub(super) async fn take_comparison_requests(&self) -> BTreeSet<String> {
         // The sender lives as long as `self`.
         drop(self.awaited.subscribe().wait_for(|awaited| !awaited.is_empty()).await);

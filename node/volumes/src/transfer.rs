@@ -54,7 +54,7 @@ pub(super) struct Stream {
 /// The sender's view of the receiver's copy.
 #[derive(Debug)]
 struct SenderState {
-    group: Vec<Dirs>,
+    bundle: Vec<Dirs>,
     /// The indexes of the volumes without snapshots.
     scanned: Vec<usize>,
     sender: Sender,
@@ -191,18 +191,18 @@ impl JobContext {
         bases: Vec<u64>,
         cached: Vec<usize>,
     ) -> JobResult {
-        let group = self.local.group_dirs(volumes, Some(&Labels::new())).await?;
+        let bundle = self.local.bundle_dirs(volumes, Some(&Labels::new())).await?;
         let (mut out, frames) = pipe::writer();
         let listing = self.local.on_disk(volumes, move |target| {
-            let failed = |error| disk_failure(&group, error);
-            let target = target.insert(Target::open(&group).map_err(failed)?);
-            let mut caches = vec![None; group.len()];
-            for (index, cache) in cached.iter().zip(open_caches(&select(&group, &cached))) {
+            let failed = |error| disk_failure(&bundle, error);
+            let target = target.insert(Target::open(&bundle).map_err(failed)?);
+            let mut caches = vec![None; bundle.len()];
+            for (index, cache) in cached.iter().zip(open_caches(&select(&bundle, &cached))) {
                 caches[*index] = cache;
             }
             target.resume_with(&bases, &caches, &mut out).map_err(failed)?;
             // An unmarked volume was empty when it was inspected, and has no seal that would protect files written since.
-            for dirs in &group {
+            for dirs in &bundle {
                 if Copy::mark_of(&dirs.meta_dir).map_err(failure)?.is_none() && has_files(dirs)? {
                     return Err("files have appeared in the volume".into());
                 }
@@ -281,15 +281,15 @@ impl JobContext {
         store: impl FnOnce(&mut Target, pipe::FrameReader, &Path) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Failure> {
         // The reserve protects the host's own disk, which an image cannot fill.
-        let group = self.local.group_dirs(volumes, None).await?;
-        let dirs = group.iter().map(|dirs| dirs.data.clone());
+        let bundle = self.local.bundle_dirs(volumes, None).await?;
+        let dirs = bundle.iter().map(|dirs| dirs.data.clone());
         let disk = dirs.min_by_key(|data| shoal_volume_sync::btrfs::is_subvolume(data));
         let (frames, from) = pipe::reader();
         let applying = self.local.on_disk(volumes, move |slot| {
             // After a failure the stream starts again with an inventory.
             let mut target = slot.take().ok_or("the local copy has changed since its inventory")?;
             let outcome = store(&mut target, from, &disk.unwrap_or_default())
-                .map_err(|error| disk_failure(&group, error))?;
+                .map_err(|error| disk_failure(&bundle, error))?;
             *slot = Some(target);
             Ok(outcome)
         });
@@ -311,16 +311,16 @@ impl JobContext {
         verify: bool,
         is_running: impl Fn() -> bool + Send + Sync + 'static,
     ) -> JobResult {
-        let group = self.local.group_dirs(volumes, None).await?;
+        let bundle = self.local.bundle_dirs(volumes, None).await?;
         // This host may be a standby that a new writer fetches from.
-        super::logs::apply_to_files(group.clone()).await?;
+        super::logs::apply_to_files(bundle.clone()).await?;
         let volume = volumes.first().cloned().unwrap_or_default();
-        let dirs = group.clone();
+        let dirs = bundle.clone();
         let find =
             move || Ok::<_, Failure>(if keep_allocation { Bases::find(&dirs) } else { None });
         let bases = blocking(find).await?;
-        let scanned = bases.as_ref().map_or_else(|| (0..group.len()).collect(), Bases::scanned);
-        *locked(&stream.space) = SpaceWatch::start(&group, &scanned, volumes, &self.local.status);
+        let scanned = bases.as_ref().map_or_else(|| (0..bundle.len()).collect(), Bases::scanned);
+        *locked(&stream.space) = SpaceWatch::start(&bundle, &scanned, volumes, &self.local.status);
         let (request, outcome) = match &bases {
             Some(bases) if scanned.is_empty() => {
                 (Request::Resume { volume, bases: bases.ids() }, Outcome::UsesSnapshots)
@@ -336,7 +336,7 @@ impl JobContext {
         let probes = select(&Vec::from_iter(probes), &scanned);
         let used_caches = stream.verifier.caches.clone();
         let reading = blocking(move || {
-            let caches = open_caches(&group);
+            let caches = open_caches(&bundle);
             used_caches.add(&caches);
             let configure = |source: Source| {
                 let source = if keep_allocation { source.keep_allocation() } else { source };
@@ -350,18 +350,19 @@ impl JobContext {
                 }
                 Some(bases) => {
                     let source =
-                        MixedSource::new(&group, bases, from, &mut inventory, verify, configure);
-                    let plain = select(&group, &scanned);
+                        MixedSource::new(&bundle, bases, from, &mut inventory, verify, configure);
+                    let plain = select(&bundle, &scanned);
                     Sender::Mixed(Box::new(MixedSender::new(source.map_err(failure)?, plain)))
                 }
                 None => {
-                    let source = Source::from_inventory(&group, &mut inventory).map_err(failure)?;
+                    let source =
+                        Source::from_inventory(&bundle, &mut inventory).map_err(failure)?;
                     // A receiver that is too old for allocations is also too old for snapshots.
-                    let candidates = if keep_allocation { group.clone() } else { Vec::new() };
+                    let candidates = if keep_allocation { bundle.clone() } else { Vec::new() };
                     Sender::Scan(ScanSender::new(configure(source), candidates))
                 }
             };
-            Ok::<_, Failure>(SenderState { group, scanned, sender })
+            Ok::<_, Failure>(SenderState { bundle, scanned, sender })
         });
         let (complete, sending) = tokio::join!(pipe::receive(&mut reader, frames), reading);
         if !complete {
@@ -427,8 +428,8 @@ impl JobContext {
     ) -> Result<Snapshot, Failure> {
         let is_final = fingerprints.is_some();
         let max_age = Duration::from_millis(max_age.0);
-        let prescan = stream.with_sending(move |SenderState { group, sender, .. }| {
-            let all = Vec::from_iter(0..group.len());
+        let prescan = stream.with_sending(move |SenderState { bundle, sender, .. }| {
+            let all = Vec::from_iter(0..bundle.len());
             Ok(match sender {
                 Sender::Scan(sender) => (sender.prescan(is_final)? || force).then_some(all),
                 // The snapshot of a single volume is atomic, whatever writes to it.
@@ -461,13 +462,13 @@ impl JobContext {
                 }
             };
             if matches!(snapshot, Snapshot::Taken { .. } | Snapshot::Captured { .. }) {
-                require_undamaged(&sending.group)?;
+                require_undamaged(&sending.bundle)?;
             }
-            Ok((snapshot, sending.group.clone(), sending.scanned.clone()))
+            Ok((snapshot, sending.bundle.clone(), sending.scanned.clone()))
         });
-        let ((snapshot, group, scanned), status) = (taken.await?, &self.local.status);
+        let ((snapshot, bundle, scanned), status) = (taken.await?, &self.local.status);
         if matches!(snapshot, Snapshot::Captured { .. } | Snapshot::Unchanged) {
-            *locked(&stream.space) = SpaceWatch::start(&group, &scanned, volumes, status);
+            *locked(&stream.space) = SpaceWatch::start(&bundle, &scanned, volumes, status);
         }
         for (index, volume) in volumes.chunks(1).enumerate() {
             let is_scanned = scanned.contains(&index);
@@ -484,7 +485,7 @@ impl JobContext {
         let Some(expected) = fingerprints else { return Ok(snapshot) };
         let found = self
             .local
-            .on_disk(volumes, move |_| shoal_volume_sync::inspect(&group).map_err(failure))
+            .on_disk(volumes, move |_| shoal_volume_sync::inspect(&bundle).map_err(failure))
             .await?;
         let unchanged = found.iter().map(|volume| volume.fingerprint).eq(expected);
         Ok(if unchanged { snapshot } else { Snapshot::Disturbed { frozen: Millis::ZERO } })
@@ -548,8 +549,8 @@ impl JobContext {
 
 /// Fails if a round may lack writes that did not reach the disk. Taking the round has itself written back pages, and only
 /// a sync reports the errors of that.
-fn require_undamaged(group: &[Dirs]) -> Result<(), Failure> {
-    for Dirs { data, meta_dir } in group {
+fn require_undamaged(bundle: &[Dirs]) -> Result<(), Failure> {
+    for Dirs { data, meta_dir } in bundle {
         damage::sync_image(data).map_err(failure)?;
         if damage::exists(data, meta_dir) {
             return Err("the volume is damaged".into());

@@ -21,16 +21,16 @@ const PASS_INTERVAL: Duration = Duration::from_secs(600);
 /// A standby's first pass adds the files that the stream has begun with, as soon as their stamps can be confirmed.
 const FIRST_STANDBY_PASS: Duration = Duration::from_secs(65);
 
-/// The cache of each volume of a group, if it has one.
+/// The cache of each volume of a bundle, if it has one.
 pub(super) type Caches = Vec<Option<Arc<HashCache>>>;
 
 /// Blocks on the disk.
-pub(super) fn open_caches(group: &[Dirs]) -> Caches {
+pub(super) fn open_caches(bundle: &[Dirs]) -> Caches {
     // The engine's directory of all volumes, which is outside of any image.
-    if let Some(root) = group.first().and_then(|dirs| dirs.data.ancestors().nth(2)) {
+    if let Some(root) = bundle.first().and_then(|dirs| dirs.data.ancestors().nth(2)) {
         set_spill_directory(root);
     }
-    group.iter().map(HashCache::open).collect()
+    bundle.iter().map(HashCache::open).collect()
 }
 
 /// When the least recently read content was read, as far as the caches stand in for it.
@@ -95,14 +95,14 @@ pub(super) struct Verifier {
 
 async fn verify_periodically(
     volumes: Vec<String>,
-    group: Vec<Dirs>,
+    bundle: Vec<Dirs>,
     side: Side,
     used: UsedCaches,
     status: SharedStatus,
 ) {
     let open = async || {
-        let group = group.clone();
-        let caches = blocking(move || Ok::<_, Failure>(open_caches(&group))).await?;
+        let bundle = bundle.clone();
+        let caches = blocking(move || Ok::<_, Failure>(open_caches(&bundle))).await?;
         used.add(&caches);
         Ok::<_, Failure>(caches)
     };
@@ -135,10 +135,10 @@ impl JobContext {
             return;
         }
         // The next round tries again.
-        let Ok(group) = self.local.group_dirs(volumes, None).await else { return };
+        let Ok(bundle) = self.local.bundle_dirs(volumes, None).await else { return };
         let (token, status) = (CancellationToken::new(), self.local.status.clone());
         *locked(background) = Some(token.clone().drop_guard());
-        let passes = verify_periodically(volumes.to_vec(), group, side, caches.clone(), status);
+        let passes = verify_periodically(volumes.to_vec(), bundle, side, caches.clone(), status);
         spawn_task(token.run_until_cancelled_owned(passes));
     }
 
@@ -180,8 +180,8 @@ impl JobContext {
         volumes: &[String],
         call: &Stream,
     ) -> Result<(), Failure> {
-        let group = self.local.group_dirs(volumes, None).await?;
-        let caches = blocking(move || Ok::<_, Failure>(open_caches(&group))).await?;
+        let bundle = self.local.bundle_dirs(volumes, None).await?;
+        let caches = blocking(move || Ok::<_, Failure>(open_caches(&bundle))).await?;
         // A call that ends without a response means that there is nothing to wait for.
         if caches.iter().all(Option::is_none) {
             return Ok(());

@@ -298,10 +298,10 @@ impl Check for DataLoss {
                         state.tampered = at;
                     }
                     VolumeChange::Deleted | VolumeChange::Edited { .. } | VolumeChange::Hidden => {
-                        // The volumes of a group are replicated together, and are named after its first.
-                        let group =
+                        // The volumes of a bundle are replicated together, and are named after its first.
+                        let bundle =
                             self.volumes.iter_mut().filter(|(name, _)| name.starts_with(volume));
-                        group.for_each(|(_, state)| state.tampered = at);
+                        bundle.for_each(|(_, state)| state.tampered = at);
                     }
                     _ => {}
                 }

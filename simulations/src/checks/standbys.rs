@@ -98,7 +98,7 @@ impl Standbys {
                 }
             }
             StandbyEvent::BeginsWaitingTerm { writer } => {
-                // A writer that has lost one volume of a group has nothing to wait for.
+                // A writer that has lost one volume of a bundle has nothing to wait for.
                 if findings.applies(Invariant::WaitingVolumes, !self.tampered.contains_key(volume))
                     && let Some(first) = self.first_missing(truth, volume, host, writer)
                 {

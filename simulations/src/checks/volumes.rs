@@ -31,7 +31,7 @@ pub(super) struct Volumes {
     tasks: BTreeMap<(TaskId, String), Entry>,
     /// The latest write: its task, its volume, and the entry that it followed.
     latest: Option<(TaskId, String, Entry)>,
-    /// The entries that were written to the second volume of a group, each directly after one to the first.
+    /// The entries that were written to the second volume of a bundle, each directly after one to the first.
     paired: BTreeSet<Entry>,
     /// The last entry at the time the driver reported that a writer term can begin.
     begun: BTreeMap<(HostIx, String), Entry>,

@@ -90,7 +90,7 @@ pub struct Volumes {
     pub conflict_copies: BTreeMap<String, ConflictCopy>,
     /// The retained snapshots of each volume with their times, newest first.
     pub snapshots: BTreeMap<String, Vec<(Entry, At)>>,
-    /// The latest snapshots that were taken for a round, by the first volume of the group.
+    /// The latest snapshots that were taken for a round, by the first volume of the bundle.
     pub latest_rounds: BTreeMap<String, (Vec<Volume>, At)>,
     /// When a round of each sized or cached volume was last attempted for a running task.
     pub live_at: BTreeMap<String, At>,

@@ -150,7 +150,7 @@ impl Run {
                 _ => false,
             };
             if !sources.iter().any(has_all) {
-                return Err(format!("the group {volumes:?} is not backed up"));
+                return Err(format!("the bundle {volumes:?} is not backed up"));
             }
         }
         Ok(())

@@ -64,7 +64,7 @@ impl Run {
         for one in &members {
             for other in members.iter().filter(|other| other.id != one.id) {
                 let (own, theirs) = (term(one)?, term(other)?);
-                let is_together = own.group.contains(&other.volume) && own.writer == theirs.writer;
+                let is_together = own.bundle.contains(&other.volume) && own.writer == theirs.writer;
                 if is_together != (!one.key.is_empty() && one.key == other.key) {
                     let keys = [&one.key, &other.key];
                     return Err(format!("the keys are {keys:?}, with {own:?} and {theirs:?}"));

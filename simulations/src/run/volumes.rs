@@ -83,7 +83,7 @@ impl Run {
     fn check_idle_volume(&self, term: &WriterTerm) -> Result<(), String> {
         let hosts = || self.world.active_hosts();
         let has_copy = |host: &&Host| {
-            term.group.iter().chain([&term.volume]).all(|name| {
+            term.bundle.iter().chain([&term.volume]).all(|name| {
                 let is_recorded = |recorded: WriterTerm| {
                     recorded.epoch == term.epoch && recorded.in_sync.contains(&host.id)
                 };
@@ -118,7 +118,7 @@ impl Run {
             replicated.as_ref().is_some_and(|replicated| replicated.policy.never_fails_over);
         let volumes =
             replicated.and_then(|replicated| replicated.volumes(slot).ok()).unwrap_or_default();
-        // Some of a group's records may have been lost with their disks.
+        // Some of a bundle's records may have been lost with their disks.
         let Some(writer_term) = volumes.iter().find_map(|volume| self.writer_term(volume)) else {
             return false;
         };

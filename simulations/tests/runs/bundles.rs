@@ -132,7 +132,7 @@ fn a_bundle_moves_as_planned_and_fails_over_to_one_moment() {
 #[test]
 fn checker_detects_a_bundle_that_fails_over_to_different_moments() {
     let mut script = Script::of(1, 3);
-    script.run.world.volume_bug = Some(VolumeBug::SendsInconsistentGroups);
+    script.run.world.volume_bug = Some(VolumeBug::SendsInconsistentBundles);
     let mut stack = Stack::bundled(script);
     stack.script.crash(stack.host());
     stack.script.pass(60);

@@ -168,7 +168,7 @@ fn a_host_with_a_new_identity_keeps_the_last_copy() {
 }
 
 #[test]
-fn a_volume_that_was_left_behind_rejoins_its_group_with_its_data() {
+fn a_volume_that_was_left_behind_rejoins_its_bundle_with_its_data() {
     let mut db = IdleDatabase::new(real(), &[]);
     let (target, id) = (db.hosts(false)[0], db.id);
     let pinned = spec(&[&format!("node.id=={}", db.script.id(target))])["TaskTemplate"].take();

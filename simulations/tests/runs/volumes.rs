@@ -29,7 +29,7 @@ fn with_database(mut run: Run, driver_bug: Option<VolumeBug>, partition: &str) -
     let mut db = service("db", "sim/web", 1);
     db["Labels"] = json!({ "shoal.partition": partition });
     mount(&mut db, 2);
-    if driver_bug == Some(VolumeBug::SendsInconsistentGroups) {
+    if driver_bug == Some(VolumeBug::SendsInconsistentBundles) {
         mount_log(&mut db);
     }
     run.operators.create(&mut run.world, h(0), db);
@@ -430,7 +430,7 @@ fn checker_detects_driver_mutants() {
 
 #[test]
 fn a_failover_to_volumes_of_different_moments_is_detected() {
-    assert_detected(drain_and_crash(real(), Some(VolumeBug::SendsInconsistentGroups)), "history");
+    assert_detected(drain_and_crash(real(), Some(VolumeBug::SendsInconsistentBundles)), "history");
 }
 
 /// Every standby copy is damaged, and some minutes later the writer is drained.

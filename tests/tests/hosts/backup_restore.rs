@@ -103,7 +103,7 @@ pub(crate) fn wait_restored(bed: &Testbed) -> Result<u64> {
     })
 }
 
-/// Kills a restore between the two volumes of the group, and follows the advice of `shoal status`.
+/// Kills a restore between the two volumes of the bundle, and follows the advice of `shoal status`.
 fn interrupt_and_finish_restore(bed: &Testbed) -> Result<()> {
     let host = bed.host(SPARE);
     let binary = tests::shoal::find_binary().context("no shoal binary")?;

@@ -139,7 +139,7 @@ fn a_volume_is_converted_and_is_never_used_without_its_image() -> Result<()> {
 }
 
 #[test]
-fn one_command_converts_a_group_with_one_move() -> Result<()> {
+fn one_command_converts_a_bundle_with_one_move() -> Result<()> {
     let bed = Testbed::cluster_with(Options::hosts(2))?;
     let create = "service create --detach --name db --stop-signal KILL --mount source=db,target=/d,volume-label=shoal.copies=1 --mount source=log,target=/l,volume-label=shoal.copies=1 {} sh -c {}";
     let script = "cd /d; echo >>/l/starts; echo >>link; chown 7 .; sleep 1d";

@@ -3,7 +3,7 @@
 //! The command keeps no state. When it is repeated, the [`Planner`] tells from the node's records what is left to do, and
 //! [`plan`] makes the decisions.
 //!
-//! A repeated command uses the same backups and skips the finished volumes, but imports a group of several volumes
+//! A repeated command uses the same backups and skips the finished volumes, but imports a bundle of several volumes
 //! again while its services are held. `--at` selects earlier backups, together with the cluster state that was saved
 //! right after them.
 

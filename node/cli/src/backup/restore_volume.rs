@@ -70,7 +70,7 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     let specs = Vec::from_iter(client.services().await?.iter().map(Service::fields));
     let request = Request::new(volume, flags.time.at, &listing, backup, &progress, &specs)?;
     if request.saved.len() > 1 || flags.stop {
-        // A damaged backup must not stop services, or leave the volumes of a group at different times.
+        // A damaged backup must not stop services, or leave the volumes of a bundle at different times.
         let checked = inspect::read_back(&repository, backup).await;
         checked.map_err(|failure| Failure::failed(format!("{failure}. Nothing was changed")))?;
     }
@@ -89,7 +89,7 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     if let Some(host) = &node {
         check_host_is_up(&client.nodes().await?, host, volume)?;
     }
-    let mut operation = describe_operation(flags, backup, request.group.first().unwrap_or(volume));
+    let mut operation = describe_operation(flags, backup, request.bundle.first().unwrap_or(volume));
     if flags.stop {
         operation.stopped = count_replicas(client, &services).await?;
     }
@@ -119,7 +119,7 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     Box::pin(run_while_stopped(client, tracker, imports)).await
 }
 
-/// The operation is named after the group's first volume, because the restore of any of them continues it.
+/// The operation is named after the bundle's first volume, because the restore of any of them continues it.
 fn describe_operation(flags: &VolumeRestoreFlags, backup: &Manifest, first: &str) -> Operation {
     let volume = &flags.volume;
     let mut command = format!("shoal volume restore {volume} --at {}", with_seconds(backup.taken));

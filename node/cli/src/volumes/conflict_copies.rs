@@ -22,8 +22,8 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A shorter argument is more likely a mistyped name than an id prefix.
 const MIN_ID_PREFIX: usize = 6;
-/// The conflict copies of a group are recorded one after the other, within this many seconds.
-const GROUP_SECONDS: u64 = 5;
+/// The conflict copies of a bundle are recorded one after the other, within this many seconds.
+const BUNDLE_SECONDS: u64 = 5;
 pub(super) const PARTIAL: &str = "a partial conflict copy has only the files that differed from the volume's: it can be exported, but it cannot replace the volume";
 
 fn row(copy: &ConflictCopy) -> Vec<String> {
@@ -93,7 +93,7 @@ fn siblings<'a>(
         other.host == copy.host
             && other.volume != copy.volume
             && !other.removing
-            && ages.is_some_and(|(a, b)| a.abs_diff(b) <= GROUP_SECONDS)
+            && ages.is_some_and(|(a, b)| a.abs_diff(b) <= BUNDLE_SECONDS)
             && services(other).iter().any(|service| services(copy).contains(service))
     };
     copies.iter().filter(is_sibling).collect()

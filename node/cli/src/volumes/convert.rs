@@ -6,7 +6,7 @@
 //! Every step follows from the state of the cluster, so a second run continues an interrupted one. The constraint is removed after any
 //! failure or signal. If the process is killed instead, `shoal status` lists the operation, and the next run or deploy removes it.
 
-mod group;
+mod bundle;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -19,7 +19,7 @@ use shoal_model::spec::volume_size::{
 use shoal_model::units::parse_size;
 use tokio::time::{Instant, sleep};
 
-use self::group::{Group, Progress};
+use self::bundle::{Bundle, Progress};
 use self::plan::Plan;
 use crate::client::{Client, Filters};
 use crate::exit::{Failure, Outcome};
@@ -53,18 +53,18 @@ fn parse_bytes(text: &str) -> Result<u64, String> {
 
 pub(super) async fn run(client: &Client, flags: &ConvertFlags) -> Outcome {
     let name = &flags.volume;
-    let group = Group::read(client, name).await?;
+    let bundle = Bundle::read(client, name).await?;
     let services = client.services().await?;
-    let plan = Plan::new(&group, &services, name, flags.size).map_err(|reason| {
+    let plan = Plan::new(&bundle, &services, name, flags.size).map_err(|reason| {
         let failure = Failure::failed(format!("{reason}. Nothing was changed"));
-        let owner = services.iter().find(|service| service.name() == group.owner);
+        let owner = services.iter().find(|service| service.name() == bundle.owner);
         match owner.and_then(|owner| find_move_constraint(&owner.fields()).cloned()) {
-            Some(constraint) => failure.with_state(describe_leftover(&group.owner, &constraint)),
+            Some(constraint) => failure.with_state(describe_leftover(&bundle.owner, &constraint)),
             None => failure,
         }
     })?;
     if plan.has_changes() {
-        plan.describe(&group).iter().try_for_each(print_line)?;
+        plan.describe(&bundle).iter().try_for_each(print_line)?;
         if !flags.yes {
             prompt::confirm(client, "\nConvert?", "nothing was changed", "--yes").await?;
         }
@@ -73,11 +73,11 @@ pub(super) async fn run(client: &Client, flags: &ConvertFlags) -> Outcome {
     plan.compose_lines.iter().try_for_each(print_line)?;
     let remedy = format!(
         "To finish it, run `shoal volume convert {name}` again. Until then, service {} may be kept off its previous host",
-        group.owner
+        bundle.owner
     );
     let operation = Operation {
-        name: format!("convert:{}", group.name),
-        subject: group.name.clone(),
+        name: format!("convert:{}", bundle.name),
+        subject: bundle.name.clone(),
         description: format!("the conversion of volume {name}"),
         remedy,
         ..Operation::default()
@@ -89,7 +89,7 @@ pub(super) async fn run(client: &Client, flags: &ConvertFlags) -> Outcome {
             set_label(client, service, SIZE, value).await?;
             has_begun = true;
         }
-        convert(client, name, &group.owner).await
+        convert(client, name, &bundle.owner).await
     }
     .await;
     match (result, has_begun) {
@@ -126,7 +126,7 @@ async fn convert(client: &Client, name: &str, owner: &str) -> Outcome {
     wait(async || {
         let tasks = client.tasks(&Filters::by("service", [owner])).await?;
         if tasks.iter().any(|task| task.is_running() && task.desired_state == "running") {
-            return Ok(Group::read(client, name).await?.progress_of_all());
+            return Ok(Bundle::read(client, name).await?.progress_of_all());
         }
         Ok(Progress::Blocked(format!("{owner} is not running: see `shoal service ps {owner}`")))
     })
@@ -135,16 +135,20 @@ async fn convert(client: &Client, name: &str, owner: &str) -> Outcome {
 
 async fn move_to_image(client: &Client, name: &str, owner: &str) -> Outcome {
     wait(async || {
-        let group = Group::read(client, name).await?;
-        Ok(if group.is_writer_converted() { Progress::Done } else { group.progress_of_standbys() })
+        let bundle = Bundle::read(client, name).await?;
+        Ok(if bundle.is_writer_converted() {
+            Progress::Done
+        } else {
+            bundle.progress_of_standbys()
+        })
     })
     .await?;
     // The service may have moved or failed over meanwhile.
-    let group = Group::read(client, name).await?;
-    if group.is_writer_converted() {
+    let bundle = Bundle::read(client, name).await?;
+    if bundle.is_writer_converted() {
         return Ok(());
     }
-    let writer = group.writer();
+    let writer = bundle.writer();
     edit_constraints(client, owner, |constraints| {
         constraints.retain(|constraint| !is_move_constraint(constraint));
         constraints.push(move_constraint(writer));
@@ -157,7 +161,7 @@ async fn move_to_image(client: &Client, name: &str, owner: &str) -> Outcome {
                 "{owner} has not left {writer}: `shoal service ps {owner}` shows why"
             )));
         }
-        Ok(Group::read(client, name).await?.progress_of_move(writer))
+        Ok(Bundle::read(client, name).await?.progress_of_move(writer))
     })
     .await
 }

@@ -69,11 +69,11 @@ impl FoundVolumes {
     pub(crate) fn mark_users(&mut self, services: &[Service]) {
         for spec in services.iter().map(Service::fields) {
             for volume in &mut self.list {
-                let is_in_group = volume
+                let is_in_bundle = volume
                     .replicated
                     .as_ref()
                     .is_some_and(|replicated| replicated.services.contains(&spec.name));
-                if is_in_group || spec.task_template.volume_names().any(|name| name == volume.name)
+                if is_in_bundle || spec.task_template.volume_names().any(|name| name == volume.name)
                 {
                     volume.claims.push(format!("service {} uses it", spec.name));
                 }

@@ -118,8 +118,8 @@ impl<'v> LocalData<'v> {
             set.data.optional = set.find_optional(&written);
         }
         for (service, data) in written {
-            // A volume that has a writer is backed up with its group.
-            if !service.groups.contains_key(&data.source) && !local.covers(service, &data) {
+            // A volume that has a writer is backed up with its bundle.
+            if !service.bundles.contains_key(&data.source) && !local.covers(service, &data) {
                 let reason = local.explain_gap(view, service, &data);
                 local.gaps.push(Gap { service, source: data.source, reason });
             }
@@ -267,16 +267,16 @@ pub(crate) fn list_written(view: &View, service: &Service) -> Vec<WrittenData> {
 }
 
 /// The data that the service's labels do not leave out, and that has no standby copies. An import gives a local volume a writer, and
-/// thereby a group, but it stays pinned data.
+/// thereby a bundle, but it stays pinned data.
 fn list_unreplicated(view: &View, service: &Service, policy: &BackupPolicy) -> Vec<WrittenData> {
     if policy.skips_volumes {
         return Vec::new();
     }
     let mut written = list_written(view, service);
     written.retain(|data| {
-        let group = service.groups.get(&data.source);
+        let bundle = service.bundles.get(&data.source);
         !policy.excluded.contains(&data.target)
-            && group.is_none_or(|group| group.copies == 0 && !service.is_member_group())
+            && bundle.is_none_or(|bundle| bundle.copies == 0 && !service.is_member_group())
     });
     written
 }

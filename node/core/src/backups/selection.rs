@@ -5,22 +5,22 @@
 
 use std::collections::BTreeSet;
 
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::desired::services::Service;
 use crate::view::View;
 
-/// The volumes of `group` that the service mounts, and those that other services mount together with these.
-pub(crate) fn select_in_group(
+/// The volumes of `bundle` that the service mounts, and those that other services mount together with these.
+pub(crate) fn select_in_bundle(
     view: &View,
     service: &Service,
-    group: &ReplicationGroup,
+    bundle: &Bundle,
 ) -> BTreeSet<String> {
     let mounted_by = |service: &Service| {
-        let names = group.volumes.iter().filter(|name| service.groups.contains_key(*name));
+        let names = bundle.volumes.iter().filter(|name| service.bundles.contains_key(*name));
         BTreeSet::from_iter(names.cloned())
     };
     let mut selected = mounted_by(service);
-    let users = group.services.iter().filter_map(|id| view.services().get(*id));
+    let users = bundle.services.iter().filter_map(|id| view.services().get(*id));
     let mut others = Vec::from_iter(users.map(mounted_by));
     while let Some(index) = others.iter().position(|names| !names.is_disjoint(&selected)) {
         selected.extend(others.swap_remove(index));
@@ -30,5 +30,5 @@ pub(crate) fn select_in_group(
 
 /// The replicated volumes that are backed up to the service's targets.
 pub(crate) fn select_volumes(view: &View, service: &Service) -> BTreeSet<String> {
-    service.groups.values().flat_map(|group| select_in_group(view, service, group)).collect()
+    service.bundles.values().flat_map(|bundle| select_in_bundle(view, service, bundle)).collect()
 }

@@ -17,9 +17,9 @@ use shoal_model::spec::backup::{BackupPolicy, DumpHook, MAX_DUMPED_REPLICAS, Pin
 use shoal_model::spec::schedule::Schedule;
 
 use super::local_data::{Gap, LocalData, PinnedSet, list_written};
-use super::selection::select_in_group;
+use super::selection::select_in_bundle;
 use super::stored::{BackupTarget, Progress};
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::desired::operations::read_operation;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
@@ -64,10 +64,10 @@ impl<'a> Series<'a> {
     /// The cluster state comes last.
     pub(crate) fn all(view: &View, target: &'a BackupTarget, wall: Wall) -> Vec<Self> {
         let mut all = Vec::new();
-        let mut groups = BTreeMap::new();
+        let mut bundles = BTreeMap::new();
         let selected = selected_services(view, target);
         let local = LocalData::of(view, &selected);
-        // An import gives a local volume a writer, and thereby a group, which needs no series of its own.
+        // An import gives a local volume a writer, and thereby a bundle, which needs no series of its own.
         let pinned = BTreeSet::from_iter(local.sources());
         for (service, policy) in selected {
             all.extend(Self::of_dumps(view, target, service, &policy));
@@ -78,30 +78,29 @@ impl<'a> Series<'a> {
                 continue;
             }
             let excluded = list_excluded(view, service, &policy);
-            let is_local = |group: &ReplicationGroup| {
-                group.copies == 0
+            let is_local = |bundle: &Bundle| {
+                bundle.copies == 0
                     && !service.is_member_group()
-                    && group
+                    && bundle
                         .volumes
                         .iter()
                         .all(|name| pinned.contains(name) || excluded.contains(name))
             };
             // All members of a group have the same data, and a backup freezes the one that it reads.
-            let is_backed_up = |group: &ReplicationGroup| {
-                !service.is_member_group() || is_of_first_member(service, group)
-            };
-            for group in
-                service.groups.values().filter(|group| is_backed_up(group) && !is_local(group))
+            let is_backed_up =
+                |bundle: &Bundle| !service.is_member_group() || is_of_first_member(service, bundle);
+            for bundle in
+                service.bundles.values().filter(|bundle| is_backed_up(bundle) && !is_local(bundle))
             {
                 let (_, volumes, policies) =
-                    groups.entry(&group.volumes).or_insert((group, BTreeSet::new(), Vec::new()));
-                volumes.extend(select_in_group(view, service, group));
+                    bundles.entry(&bundle.volumes).or_insert((bundle, BTreeSet::new(), Vec::new()));
+                volumes.extend(select_in_bundle(view, service, bundle));
                 policies.push(policy.clone());
             }
         }
-        for (group, volumes, policies) in groups.into_values() {
+        for (bundle, volumes, policies) in bundles.into_values() {
             let volumes = Vec::from_iter(volumes);
-            all.extend(Self::of_volumes(view, target, group, volumes, &policies));
+            all.extend(Self::of_volumes(view, target, bundle, volumes, &policies));
         }
         all.push(Self::of_cluster_state(view, target, &all, wall));
         all
@@ -145,20 +144,20 @@ impl<'a> Series<'a> {
         }
     }
 
-    /// The series for the selected `volumes` of a group. Without a recorded writer (a term), nothing has been written yet.
+    /// The series for the selected `volumes` of a bundle. Without a recorded writer (a term), nothing has been written yet.
     fn of_volumes(
         view: &View,
         target: &'a BackupTarget,
-        group: &ReplicationGroup,
+        bundle: &Bundle,
         volumes: Vec<String>,
         policies: &[BackupPolicy],
     ) -> Option<Self> {
-        let terms = group.terms.iter().filter(|term| volumes.contains(&term.volume));
+        let terms = bundle.terms.iter().filter(|term| volumes.contains(&term.volume));
         let term = terms.max_by_key(|term| term.epoch)?;
-        let users = group.services.iter().filter_map(|id| view.services().get(*id));
+        let users = bundle.services.iter().filter_map(|id| view.services().get(*id));
         let stacks = BTreeSet::from_iter(users.flat_map(stack_of));
-        let is_being_restored = is_being_restored(view, &group.volumes, &stacks);
-        let candidates = volume_candidates(view, group, &volumes, is_being_restored);
+        let is_being_restored = is_being_restored(view, &bundle.volumes, &stacks);
+        let candidates = volume_candidates(view, bundle, &volumes, is_being_restored);
         let series = Self::new(view, target, volume_series(&volumes), policies, candidates);
         Some(Self {
             subject: term.volume.clone(),
@@ -290,9 +289,9 @@ impl<'a> Series<'a> {
     }
 }
 
-fn is_of_first_member(service: &Service, group: &ReplicationGroup) -> bool {
+fn is_of_first_member(service: &Service, bundle: &Bundle) -> bool {
     let first = service.active().and_then(|spec| spec.gaps.slots(1).next());
-    first.is_some_and(|index| service.volumes_of(Slot::Index(index)) == group.volumes)
+    first.is_some_and(|index| service.volumes_of(Slot::Index(index)) == bundle.volumes)
 }
 
 fn list_excluded(view: &View, service: &Service, policy: &BackupPolicy) -> Vec<String> {
@@ -324,7 +323,7 @@ pub(super) fn possible_series(view: &View, target: &BackupTarget) -> BTreeSet<St
         }
     }
     for term in view.writer_terms().iter() {
-        let volumes = if term.group.is_empty() { from_ref(&term.volume) } else { &term.group };
+        let volumes = if term.bundle.is_empty() { from_ref(&term.volume) } else { &term.bundle };
         names.insert(volume_series(volumes));
     }
     names
@@ -360,7 +359,7 @@ fn is_being_restored<'v>(
 /// Standbys come first, because a snapshot on the writer's host freezes the containers.
 fn volume_candidates(
     view: &View,
-    group: &ReplicationGroup,
+    bundle: &Bundle,
     volumes: &[String],
     is_being_restored: bool,
 ) -> Candidates {
@@ -368,24 +367,24 @@ fn volume_candidates(
     let is_held = |id: &ServiceId| {
         view.services().get(*id).is_some_and(|service| service.body.hold.is_some())
     };
-    if group.services.iter().all(is_held) {
+    if bundle.services.iter().all(is_held) {
         return Err("its service is held after a restore".to_owned());
     }
     if is_being_restored {
         return Err("its restore has not been finished or dismissed".to_owned());
     }
-    let (Some(writer), true) = (group.writer(), group.terms.len() == group.volumes.len()) else {
+    let (Some(writer), true) = (bundle.writer(), bundle.terms.len() == bundle.volumes.len()) else {
         return Err("its volumes are not on one host yet".to_owned());
     };
     // Only the writer can confirm that a standby copy is current.
     if !view.members().holds_claims(writer) {
         return Err(format!("its writer, {}, is down or has been removed", view.node_name(writer)));
     }
-    if group.terms.iter().any(|term| term.missing) {
+    if bundle.terms.iter().any(|term| term.missing) {
         return Err(format!("its data is missing on {}", view.node_name(writer)));
     }
     // The other members of a group go on writing without it.
-    if let Some(owner) = group.owner
+    if let Some(owner) = bundle.owner
         && let Some(service) = view.services().get(owner.service)
         && service.is_member_group()
         && view.ready_host(owner).is_none()
@@ -395,7 +394,7 @@ fn volume_candidates(
             service.member_name(owner.slot)
         ));
     }
-    let standbys = WriterTerm::in_sync_for_all(&group.terms).into_iter();
+    let standbys = WriterTerm::in_sync_for_all(&bundle.terms).into_iter();
     let hosts = standbys.filter(|host| *host != writer).chain([writer]);
     let source = |is_standby| BackupSource::Volumes { names: volumes.to_vec(), is_standby };
     Ok(hosts.map(|host| (host, source(host != writer))).collect())

@@ -17,10 +17,10 @@ use shoal_model::spec::{Partition, ServiceSpec, labels, private_ports, rebalance
 use crate::commands::allow_from::check_allow_from;
 use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
 use crate::commands::backups::check_backup_labels;
+use crate::commands::bundles::{accept_volumes, check_sizes};
 use crate::commands::controllers::check_controller;
 use crate::commands::durations::check_durations;
 use crate::commands::gates::check_deployment;
-use crate::commands::groups::{accept_volumes, check_sizes};
 use crate::commands::lifecycle::check_lifecycle;
 use crate::commands::limits::{check_replicas, peak_replicas};
 use crate::commands::member_groups::{check_member_group, scale_down_warning};

@@ -174,7 +174,7 @@ fn check_label_change(view: &View, old: &Service, new: &BackupPolicy) -> Result<
 
 /// Whether the service has anything to back up: a replicated volume, a dump, or data on the host that it is pinned to.
 fn has_data(service: &Service, policy: &BackupPolicy) -> bool {
-    !service.groups.is_empty()
+    !service.bundles.is_empty()
         || policy.dump.is_some()
         || !policy.pinned.is_empty()
         || service.active().is_some_and(has_pinned_data)

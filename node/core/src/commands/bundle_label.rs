@@ -75,7 +75,7 @@ pub(super) fn check_bundle(
         }
         return Ok(was_included.then(|| format!("label {WITH} has no effect, because {exclusion}")));
     }
-    if new.groups.values().all(|group| group.bundle.is_none()) {
+    if new.bundles.values().all(|bundle| bundle.labelled.is_none()) {
         return Ok(has_new_key.then(describe_lack_of_volumes));
     }
     if spec.has_only_image_volumes()

@@ -128,7 +128,7 @@ pub(super) fn covered_volumes(view: &View, service: &Service) -> BTreeSet<String
 }
 
 fn volumes_without_backup(service: &Service, saved: &BTreeSet<String>) -> Vec<String> {
-    let names = local_data(service).into_iter().chain(service.groups.keys().cloned());
+    let names = local_data(service).into_iter().chain(service.bundles.keys().cloned());
     names.filter(|name| !saved.contains(name)).collect()
 }
 
@@ -149,8 +149,8 @@ fn only_saved_member(service: &Service, saved: &BTreeSet<String>) -> Option<Stri
 fn hold_for_data(service: &Service) -> Option<Hold> {
     let mut empty = local_data(service);
     // A task waits for a replicated volume only if a writer was recorded before the backup.
-    for (name, group) in service.groups.iter() {
-        if group.terms.iter().all(|term| term.volume != *name) {
+    for (name, bundle) in service.bundles.iter() {
+        if bundle.terms.iter().all(|term| term.volume != *name) {
             empty.push(name.clone());
         }
     }

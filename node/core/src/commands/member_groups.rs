@@ -123,8 +123,8 @@ fn check_kept_volumes(old: &ServiceSpec, new: &ServiceSpec) -> Result<(), Comman
 /// Refuses a change after which a member shares its volume with another long-running service. That service's policy and
 /// constraints would apply to the member.
 pub(super) fn check_member_volumes(after: &Services, new: &Service) -> Result<(), CommandError> {
-    for group in new.groups.values().filter(|group| group.is_shared) {
-        let users = group.services.iter().filter_map(|id| after.get(*id));
+    for bundle in new.bundles.values().filter(|bundle| bundle.is_shared) {
+        let users = bundle.services.iter().filter_map(|id| after.get(*id));
         let users = Vec::from_iter(users.filter(|service| service.job.is_none()));
         let Some(member) = users.iter().find(|service| service.is_member_group()) else { continue };
         // A companion slot mounts the volume of another slot, which here means that two members would share it.
@@ -133,7 +133,7 @@ pub(super) fn check_member_volumes(after: &Services, new: &Service) -> Result<()
         if users.len() > 1 || is_common {
             return Err(invalid(format!(
                 "volume {} belongs to a member of the group {}, and no other service or member can mount it. Use a sidecar",
-                group.name(),
+                bundle.name(),
                 member.name()
             )));
         }
@@ -294,8 +294,9 @@ impl Drafter<'_> {
             )));
         }
         // `latest` is the newest writer term of the member's volumes: the record of the host that last wrote them.
-        let group = service.group_of(slot_id.slot);
-        let Some((group, latest)) = group.and_then(|group| Some((group, group.term()?))) else {
+        let bundle = service.bundle_of(slot_id.slot);
+        let Some((bundle, latest)) = bundle.and_then(|bundle| Some((bundle, bundle.term()?)))
+        else {
             return Err(conflict(format!(
                 "{name} has no data, so any host can start it. Nothing was changed"
             )));
@@ -342,7 +343,7 @@ impl Drafter<'_> {
             awaits_primary,
             ..term.replaced_on(host, epoch, now.wall)
         };
-        let terms = Vec::from_iter(group.terms.iter().map(replace));
+        let terms = Vec::from_iter(bundle.terms.iter().map(replace));
         let mut records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
         // An earlier skip would end the wait at once.
         if awaits_primary && skipped_members::has_record(self.env.view.registers(), slot_id) {

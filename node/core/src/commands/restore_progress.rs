@@ -30,7 +30,7 @@ pub fn read_restore_progress(records: &[Record], wall: Wall) -> RestoreProgress 
     let (mut writable, pinned) = (BTreeSet::new(), LocalData::of_cluster(&view));
     progress.pinned_sources.extend(pinned.sources().cloned());
     for service in view.services().iter().filter(|service| service.origin.is_none()) {
-        let volumes = service.groups.values().flat_map(|group| group.volumes.iter().cloned());
+        let volumes = service.bundles.values().flat_map(|bundle| bundle.volumes.iter().cloned());
         let mut local = pinned.sources_of(service);
         local.retain(|source| !is_directory(source));
         let volumes = volumes.chain(local.clone());
@@ -41,7 +41,7 @@ pub fn read_restore_progress(records: &[Record], wall: Wall) -> RestoreProgress 
             progress.until = Some(*until);
             if next.is_none() {
                 progress.starts_services = true;
-                progress.required.extend(service.groups.keys().cloned().chain(local));
+                progress.required.extend(service.bundles.keys().cloned().chain(local));
             }
             progress.held.push(service.id.to_string());
             progress.pending.extend(volumes);
@@ -53,21 +53,21 @@ pub fn read_restore_progress(records: &[Record], wall: Wall) -> RestoreProgress 
     // member.
     for term in view.writer_terms().iter() {
         let has_data = members.iter().any(|member| term.has_data_on(*member));
-        // The first import gives the whole group a writer, so the records do not show whether the others followed.
+        // The first import gives the whole bundle a writer, so the records do not show whether the others followed.
         let may_be_partial =
-            progress.until.is_some() && !term.group.is_empty() && !writable.contains(&term.volume);
+            progress.until.is_some() && !term.bundle.is_empty() && !writable.contains(&term.volume);
         if has_data && !may_be_partial {
             progress.pending.remove(&term.volume);
         } else {
             progress.pending.insert(term.volume.clone());
         }
-        let group = term.group.iter().chain([&term.volume]).cloned().collect();
-        progress.groups.insert(term.volume.clone(), group);
+        let bundle = term.bundle.iter().chain([&term.volume]).cloned().collect();
+        progress.bundles.insert(term.volume.clone(), bundle);
     }
     for set in &pinned.sets {
-        let mut group = set.data.sources.clone();
-        group.retain(|source| !is_directory(source));
-        progress.groups.extend(group.iter().map(|volume| (volume.clone(), group.clone())));
+        let mut bundle = set.data.sources.clone();
+        bundle.retain(|source| !is_directory(source));
+        progress.bundles.extend(bundle.iter().map(|volume| (volume.clone(), bundle.clone())));
     }
     progress
 }

@@ -65,7 +65,7 @@ impl Drafter<'_> {
         };
         let mounts = |service: &&Service| {
             service.task_template.volume_names().any(|mounted| mounted == name)
-                || service.groups.contains_key(name)
+                || service.bundles.contains_key(name)
         };
         let users =
             self.env.view.services().iter().filter(mounts).filter(|service| !is_idle(service));

@@ -1,4 +1,4 @@
-//! The replicated volumes and replication groups of a service's slots.
+//! The replicated volumes and bundles of a service's slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use membership::id::NodeId;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
 
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::desired::services::{Service, Services};
 use crate::desired::writer_terms::WriterTerm;
 
@@ -18,24 +18,25 @@ impl Service {
     /// The slots that wait for the host that last wrote their volume (its writer) instead of failing over, with that
     /// host.
     pub(crate) fn awaited_writers(&self) -> impl Iterator<Item = (u32, NodeId)> {
-        let waiting = self.grouped_slots().filter(|(slot, group)| {
-            group.policy.waits_for_host && !self.is_companion_slot(Slot::Index(*slot))
+        let waiting = self.slots_with_bundles().filter(|(slot, bundle)| {
+            bundle.policy.waits_for_host && !self.is_companion_slot(Slot::Index(*slot))
         });
-        waiting.filter_map(|(slot, group)| Some((slot, group.writer()?)))
+        waiting.filter_map(|(slot, bundle)| Some((slot, bundle.writer()?)))
     }
 
     /// Whether an operator has moved the slot's unfenced volumes. A task on any other host than their writer then has outdated data.
     pub(crate) fn has_operator_writer(&self, slot: Slot) -> bool {
-        self.group_of(slot).is_some_and(|group| {
-            group.policy.is_unfenced && group.term().is_some_and(|term| term.generation > 0)
+        self.bundle_of(slot).is_some_and(|bundle| {
+            bundle.policy.is_unfenced && bundle.term().is_some_and(|term| term.generation > 0)
         })
     }
 
     /// The recorded writer of each desired slot that owns a replicated volume.
     pub(crate) fn slot_writers(&self) -> impl Iterator<Item = (u32, NodeId)> {
-        let owners =
-            self.grouped_slots().filter(|(slot, _)| !self.is_companion_slot(Slot::Index(*slot)));
-        owners.filter_map(|(slot, group)| Some((slot, group.writer()?)))
+        let owners = self
+            .slots_with_bundles()
+            .filter(|(slot, _)| !self.is_companion_slot(Slot::Index(*slot)));
+        owners.filter_map(|(slot, bundle)| Some((slot, bundle.writer()?)))
     }
 
     /// The slots whose volumes are on a host that has those of as many lower slots as it may run, in ascending order.
@@ -55,14 +56,14 @@ impl Service {
         crowded
     }
 
-    /// The desired slots that mount a replicated volume, with their groups.
-    pub(crate) fn grouped_slots(&self) -> impl Iterator<Item = (u32, &Arc<ReplicationGroup>)> {
-        let replicas = self.active().filter(|_| !self.groups.is_empty()).map_or(0, |s| s.replicas);
+    /// The desired slots that mount a replicated volume, with their bundles.
+    pub(crate) fn slots_with_bundles(&self) -> impl Iterator<Item = (u32, &Arc<Bundle>)> {
+        let replicas = self.active().filter(|_| !self.bundles.is_empty()).map_or(0, |s| s.replicas);
         let slots: Vec<u32> = match &self.job {
             Some(job) if replicas > 0 => job.due.iter().copied().collect(),
             _ => self.active().iter().flat_map(|spec| spec.gaps.slots(replicas)).collect(),
         };
-        slots.into_iter().filter_map(|index| Some((index, self.group_of(Slot::Index(index))?)))
+        slots.into_iter().filter_map(|index| Some((index, self.bundle_of(Slot::Index(index))?)))
     }
 
     /// The replicated volumes that a slot mounts itself.
@@ -72,16 +73,17 @@ impl Service {
         follows.and_then(|follows| follows.volumes(index).ok()).unwrap_or_default()
     }
 
-    /// The replication group of a slot.
-    pub(crate) fn group_of(&self, slot: Slot) -> Option<&Arc<ReplicationGroup>> {
-        self.mounted_by(slot).iter().find_map(|volume| self.groups.get(volume))
+    /// The bundle of a slot.
+    pub(crate) fn bundle_of(&self, slot: Slot) -> Option<&Arc<Bundle>> {
+        self.mounted_by(slot).iter().find_map(|volume| self.bundles.get(volume))
     }
 
-    /// The sorted names of all volumes in the replication group of a slot. A slot that was scaled away still has its own.
+    /// The sorted names of all volumes in the bundle of a slot. A slot that was scaled away still has its own.
     pub(crate) fn volumes_of(&self, slot: Slot) -> Vec<String> {
         let mut volumes = BTreeSet::new();
         for name in self.mounted_by(slot) {
-            volumes.extend(self.groups.get(&name).iter().flat_map(|group| group.volumes.clone()));
+            volumes
+                .extend(self.bundles.get(&name).iter().flat_map(|bundle| bundle.volumes.clone()));
             volumes.insert(name);
         }
         volumes.into_iter().collect()
@@ -94,30 +96,29 @@ impl Service {
         indexes.map(|index| self.volumes_of(Slot::Index(index))).collect()
     }
 
-    /// Whether a slot mounts a replicated volume without being the owner of its group, the one slot that decides on
+    /// Whether a slot mounts a replicated volume without being the owner of its bundle, the one slot that decides on
     /// which host the volumes are. A job is never an owner.
     pub(crate) fn is_companion_slot(&self, slot: Slot) -> bool {
         let slot_id = SlotId { service: self.id, slot };
-        self.group_of(slot).is_some_and(|group| group.is_shared && group.owner != Some(slot_id))
-            || self.job.is_some() && !self.groups.is_empty()
+        self.bundle_of(slot).is_some_and(|bundle| bundle.is_shared && bundle.owner != Some(slot_id))
+            || self.job.is_some() && !self.bundles.is_empty()
     }
 
     /// Whether the service mounts replicated volumes and none of its slots owns them.
     pub(crate) fn is_companion(&self) -> bool {
-        let owns = |group: &Arc<ReplicationGroup>| {
-            group.owner.is_some_and(|slot_id| slot_id.service == self.id)
-        };
+        let owns =
+            |bundle: &Arc<Bundle>| bundle.owner.is_some_and(|slot_id| slot_id.service == self.id);
         let is_guest =
-            |group: &Arc<ReplicationGroup>| !owns(group) && (group.is_shared || self.job.is_some());
-        !self.groups.is_empty() && self.groups.values().all(is_guest)
+            |bundle: &Arc<Bundle>| !owns(bundle) && (bundle.is_shared || self.job.is_some());
+        !self.bundles.is_empty() && self.bundles.values().all(is_guest)
     }
 }
 
 impl Services {
-    /// The replication group of a volume, if a service mounts it.
-    pub(crate) fn mounted_group(&self, volume: &str) -> Option<&Arc<ReplicationGroup>> {
+    /// The bundle of a volume, if a service mounts it.
+    pub(crate) fn mounted_bundle(&self, volume: &str) -> Option<&Arc<Bundle>> {
         let mut users = self.index().volumes.possible_users(WriterTerm::key(volume).id);
-        users.find_map(|id| self.get(id)?.groups.get(volume))
+        users.find_map(|id| self.get(id)?.bundles.get(volume))
     }
 
     /// The group to whose member the volume belongs, even if that member is scaled away.
@@ -131,8 +132,8 @@ impl Services {
     /// The global services that mount a replicated volume, as pairs of service name and volume name.
     pub(crate) fn global_mounts(&self) -> Vec<(&str, &str)> {
         let is_replicated = |name: &&String| {
-            let mut groups = self.volume_users().filter_map(|service| service.groups.get(*name));
-            groups.any(|group| group.copies > 0)
+            let mut bundles = self.volume_users().filter_map(|service| service.bundles.get(*name));
+            bundles.any(|bundle| bundle.copies > 0)
         };
         let specs = self.volume_users().filter_map(Service::active);
         let global = specs.filter(|spec| spec.mode.is_global());

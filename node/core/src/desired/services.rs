@@ -24,9 +24,9 @@ use shoal_model::spec::schema::{SubmittedSpec, TaskTemplate};
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec, pool, with_replicas};
 
 use self::reading::read_service;
+use crate::desired::bundles::{self, Bundle, BundleMembership};
 use crate::desired::completions::FinishedSlots;
 use crate::desired::derived::{self, Derived, PredeployState};
-use crate::desired::groups::{self, GroupMembership, ReplicationGroup};
 use crate::desired::job::{Job, last_runs};
 use crate::desired::rollout::Rollout;
 use crate::desired::schedule::{ScheduleState, TickRecord};
@@ -61,12 +61,12 @@ pub(crate) struct Service {
     /// With the definitions of shared volumes applied.
     pub task_template: Arc<TaskTemplate>,
     pub previous_images: Vec<String>,
-    /// With the settings of its replication groups applied.
+    /// With the settings of its bundles applied.
     pub spec: Result<ServiceSpec, String>,
     /// The spec without those settings; only for a service with named local volumes.
     pub declared: Option<Arc<ServiceSpec>>,
-    /// The replication group of each replicated volume that it mounts.
-    pub groups: Arc<BTreeMap<String, Arc<ReplicationGroup>>>,
+    /// The bundle of each replicated volume that it mounts.
+    pub bundles: Arc<BTreeMap<String, Arc<Bundle>>>,
     pub rollout: Option<Rollout>,
     /// The reason for the replica count and the time of the decision, if the autoscaler chose it.
     pub scaled: Option<(String, Wall)>,
@@ -74,7 +74,7 @@ pub(crate) struct Service {
     pub job: Option<Arc<Job>>,
     /// For other services: the slots that have finished permanently under the restart policy.
     pub finished: Arc<FinishedSlots>,
-    /// The latest writer record in the group of each desired slot that has one.
+    /// The latest writer record in the bundle of each desired slot that has one.
     pub writer_terms: Arc<BTreeMap<u32, WriterTerm>>,
     /// The older service that owns the name, if there is one. This service then runs no tasks.
     pub shadowed_by: Option<ServiceId>,
@@ -125,7 +125,7 @@ impl Service {
                 .collect(),
             spec,
             declared: None,
-            groups: Arc::default(),
+            bundles: Arc::default(),
             rollout: None,
             scaled: None,
             job: None,
@@ -259,7 +259,7 @@ impl Service {
         self
     }
 
-    /// Keeps the spec as declared, if replication groups may change it. The services of a pool join no group.
+    /// Keeps the spec as declared, if bundles may change it. The services of a pool join no bundle.
     fn with_declared(mut self) -> Self {
         let mounts = |spec: &&ServiceSpec| {
             self.pool().is_none() && (!spec.local_volumes.is_empty() || spec.replication.is_some())
@@ -268,21 +268,20 @@ impl Service {
         self
     }
 
-    /// Applies the settings of its replication groups. Returns whether anything changed.
-    fn join(self: &mut Arc<Self>, membership: Option<GroupMembership>) -> bool {
+    /// Applies the settings of its bundles. Returns whether anything changed.
+    fn join(self: &mut Arc<Self>, membership: Option<BundleMembership>) -> bool {
         let Some(declared) = &self.declared else { return false };
-        let GroupMembership { spec, groups } = membership.unwrap_or_else(|| GroupMembership {
+        let BundleMembership { spec, bundles } = membership.unwrap_or_else(|| BundleMembership {
             spec: ServiceSpec { replication: None, ..(**declared).clone() },
-            groups: BTreeMap::new(),
+            bundles: BTreeMap::new(),
         });
-        if self.spec.as_ref() == Ok(&spec) && *self.groups == groups {
+        if self.spec.as_ref() == Ok(&spec) && *self.bundles == bundles {
             return false;
         }
         let service = Arc::make_mut(self);
-        (service.spec, service.groups) = (Ok(spec), Arc::new(groups));
-        let term =
-            |(index, group): (u32, &Arc<ReplicationGroup>)| Some((index, group.term()?.clone()));
-        service.writer_terms = Arc::new(service.grouped_slots().filter_map(term).collect());
+        (service.spec, service.bundles) = (Ok(spec), Arc::new(bundles));
+        let term = |(index, bundle): (u32, &Arc<Bundle>)| Some((index, bundle.term()?.clone()));
+        service.writer_terms = Arc::new(service.slots_with_bundles().filter_map(term).collect());
         true
     }
 
@@ -334,7 +333,7 @@ pub(crate) struct Services {
     autoscalers: BTreeMap<String, Autoscaler>,
     /// The cluster has had a restricted host, which runs only the services of its pool. It is never reset.
     has_pools: bool,
-    groups_version: u64,
+    bundles_version: u64,
 }
 
 impl Services {
@@ -347,7 +346,7 @@ impl Services {
     }
 
     /// Reads services again after their registers changed. Returns `ids` and the services whose name resolution or replication
-    /// groups changed with them.
+    /// bundles changed with them.
     pub(crate) fn refresh(
         &mut self,
         ids: &[ServiceId],
@@ -371,7 +370,7 @@ impl Services {
         for id in changed.clone() {
             self.refresh_derived(id, registers, &mut changed);
         }
-        self.resolve_groups(registers, &mut changed);
+        self.resolve_bundles(registers, &mut changed);
         changed
     }
 
@@ -456,18 +455,18 @@ impl Services {
         self.all.insert(service.id, Arc::new(service));
     }
 
-    /// Resolves the groups that the changed services may affect, and adds the services whose groups changed.
-    fn resolve_groups(&mut self, registers: &Registers, changed: &mut BTreeSet<ServiceId>) {
+    /// Resolves the bundles that the changed services may affect, and adds the services whose bundles changed.
+    fn resolve_bundles(&mut self, registers: &Registers, changed: &mut BTreeSet<ServiceId>) {
         let affected = self.index.volumes.take_affected(changed);
         if affected.volumes.as_ref().is_none_or(|volumes| !volumes.is_empty()) {
-            self.groups_version += 1;
+            self.bundles_version += 1;
         }
         let terms = match &affected.volumes {
             Some(volumes) => WriterTerms::read_subset(volumes, registers),
             None => WriterTerms::read(registers),
         };
         let users = affected.services.iter().filter_map(|id| self.get(*id));
-        let mut memberships = groups::resolve(users, &terms);
+        let mut memberships = bundles::resolve(users, &terms);
         for id in affected.services {
             if self.all.get_mut(&id).is_some_and(|service| service.join(memberships.remove(&id))) {
                 changed.insert(id);
@@ -499,7 +498,7 @@ impl Services {
         }
         services.insert(service);
         let mut all: BTreeSet<ServiceId> = services.ids().collect();
-        services.resolve_groups(registers, &mut all);
+        services.resolve_bundles(registers, &mut all);
         services
     }
 
@@ -521,9 +520,9 @@ impl Services {
         self.namespaces.owner(name).map(|namespace| namespace.name.as_str())
     }
 
-    /// A number that increases whenever a replication group may have changed.
-    pub(crate) fn groups_version(&self) -> u64 {
-        self.groups_version
+    /// A number that increases whenever a bundle may have changed.
+    pub(crate) fn bundles_version(&self) -> u64 {
+        self.bundles_version
     }
 
     pub(crate) fn index(&self) -> &ServiceIndex {

@@ -1,6 +1,6 @@
 //! An index of the services that mount each local volume.
 //!
-//! Services and volumes form a bipartite graph. A [replication group](super::groups) never reaches beyond one of its
+//! Services and volumes form a bipartite graph. A [bundle](super::bundles) never reaches beyond one of its
 //! connected components, so a change needs only its own component to be resolved again. The name of a
 //! [bundle](super::bundles) connects its services in the same way, so it is indexed like a volume.
 
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::ServiceId;
 
-use crate::desired::groups::mounted_volumes;
+use crate::desired::bundles::mounted_volumes;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
 
@@ -57,7 +57,7 @@ impl VolumeIndex {
         }
     }
 
-    /// The services that mount named local volumes. Only these can be part of a replication group.
+    /// The services that mount named local volumes. Only these can be part of a bundle.
     pub(super) fn services(&self) -> impl Iterator<Item = ServiceId> + '_ {
         self.volumes.keys().copied()
     }

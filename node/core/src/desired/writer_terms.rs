@@ -47,8 +47,8 @@ pub struct WriterTerm {
     #[serde(rename = "knows", default, skip_serializing_if = "BTreeSet::is_empty")]
     pub known_epochs: BTreeSet<u64>,
     /// The sorted names of the volumes that are replicated together with this one, including it. Empty for a single volume.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub group: Vec<String>,
+    #[serde(rename = "group", default, skip_serializing_if = "Vec::is_empty")]
+    pub bundle: Vec<String>,
     /// The epoch in which each of the others last joined this volume. Their histories were separate before it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub joined: BTreeMap<String, u64>,
@@ -92,8 +92,8 @@ pub struct WriterTerm {
     /// Whether the writer stops without a lease. `None` before protocol 23, where the policy of the services decides.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fenced: Option<bool>,
-    /// The volumes of the group that were empty when they joined it, until the standbys have their first copy. The earlier copies
-    /// of the other volumes, with these empty, are a state that the group has had.
+    /// The volumes of the bundle that were empty when they joined it, until the standbys have their first copy. The earlier copies
+    /// of the other volumes, with these empty, are a state that the bundle has had.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub joined_empty: BTreeSet<String>,
 }
@@ -165,7 +165,7 @@ impl WriterTerm {
             in_sync: before.map(|term| term.in_sync.clone()).unwrap_or_default(),
             gaps: before.map(|term| term.gaps.clone()).unwrap_or_default(),
             known_epochs: Self::known_after(before, epoch),
-            group: before.map(|term| term.group.clone()).unwrap_or_default(),
+            bundle: before.map(|term| term.bundle.clone()).unwrap_or_default(),
             joined: before.map(|term| term.joined.clone()).unwrap_or_default(),
             missing: false,
             removed: false,
@@ -251,10 +251,10 @@ impl WriterTerm {
         }
     }
 
-    /// No standby is in sync with a group that has grown, unless the new volumes were empty.
-    pub(crate) fn set_group(&mut self, volumes: &[String]) {
+    /// No standby is in sync with a bundle that has grown, unless the new volumes were empty.
+    pub(crate) fn set_bundle(&mut self, volumes: &[String]) {
         for added in
-            volumes.iter().filter(|other| **other != self.volume && !self.group.contains(other))
+            volumes.iter().filter(|other| **other != self.volume && !self.bundle.contains(other))
         {
             if !self.joined_empty.contains(added) {
                 self.in_sync.clear();
@@ -268,14 +268,14 @@ impl WriterTerm {
             self.joined_empty.clear();
             self.in_sync.clear();
         }
-        self.group = if volumes.len() > 1 { volumes.to_vec() } else { Vec::new() };
+        self.bundle = if volumes.len() > 1 { volumes.to_vec() } else { Vec::new() };
     }
 
     /// The standbys that are in sync for all of these volumes.
     pub(crate) fn in_sync_for_all<'a>(
-        group: impl IntoIterator<Item = &'a Self>,
+        bundle: impl IntoIterator<Item = &'a Self>,
     ) -> BTreeSet<NodeId> {
-        let all = group.into_iter().map(|term| term.in_sync.clone());
+        let all = bundle.into_iter().map(|term| term.in_sync.clone());
         all.reduce(|one, other| &one & &other).unwrap_or_default()
     }
 
@@ -334,14 +334,14 @@ impl WriterTerm {
     }
 
     /// Whether the two volumes list each other, and have shared a term since they last joined. Volumes that are only
-    /// joining a group have separate histories.
+    /// joining a bundle have separate histories.
     fn is_replicated_with(&self, other: &Self) -> bool {
         let joined = self.joined.get(&other.volume).max(other.joined.get(&self.volume));
         let mut shared = self.known_epochs.intersection(&other.known_epochs);
         !self.removed
             && !other.removed
-            && self.group.contains(&other.volume)
-            && other.group.contains(&self.volume)
+            && self.bundle.contains(&other.volume)
+            && other.bundle.contains(&self.volume)
             && shared.any(|epoch| *epoch > 0 && Some(epoch) >= joined)
     }
 
@@ -355,13 +355,13 @@ impl WriterTerm {
 
 /// The latest term of each volume, decoded once per change. Keyed by the id of its register.
 ///
-/// The records of a group are written together, but may arrive one by one. The latest of them therefore stands for the whole
-/// group. Its volumes could otherwise be promoted separately, from different points in time.
+/// The records of a bundle are written together, but may arrive one by one. The latest of them therefore stands for the whole
+/// bundle. Its volumes could otherwise be promoted separately, from different points in time.
 #[derive(Debug, Default)]
 pub(crate) struct WriterTerms {
     /// Each volume's own term, with the stamp of its record.
     stored: BTreeMap<u128, (Stamp, WriterTerm)>,
-    /// The term that counts for each volume, which may be a later one of another volume in its group.
+    /// The term that counts for each volume, which may be a later one of another volume in its bundle.
     effective: BTreeMap<u128, WriterTerm>,
     version: u64,
 }
@@ -382,8 +382,8 @@ impl WriterTerms {
     pub(super) fn read_subset(ids: &BTreeSet<u128>, registers: &Registers) -> Self {
         let mut terms = Self::default();
         ids.iter().for_each(|id| terms.refresh(*id, registers));
-        let groups = terms.stored.values().flat_map(|(_, term)| &term.group);
-        let partners: BTreeSet<u128> = groups.map(|volume| WriterTerm::key(volume).id).collect();
+        let bundles = terms.stored.values().flat_map(|(_, term)| &term.bundle);
+        let partners: BTreeSet<u128> = bundles.map(|volume| WriterTerm::key(volume).id).collect();
         partners.difference(ids).for_each(|id| terms.refresh(*id, registers));
         terms.effective.retain(|id, _| ids.contains(id));
         terms
@@ -392,7 +392,7 @@ impl WriterTerms {
     /// The registers whose effective term may depend on this one, including itself. `None` if it holds no term.
     pub(crate) fn dependents(&self, id: u128) -> Option<Vec<u128>> {
         let volume = &self.stored.get(&id)?.1.volume;
-        let partners = self.stored.iter().filter(|(_, (_, term))| term.group.contains(volume));
+        let partners = self.stored.iter().filter(|(_, (_, term))| term.bundle.contains(volume));
         Some(partners.map(|(partner, _)| *partner).chain([id]).collect())
     }
 
@@ -409,9 +409,9 @@ impl WriterTerms {
     fn set(&mut self, id: u128, stored: Option<(Stamp, WriterTerm)>) {
         self.version += 1;
         let before = self.stored.remove(&id);
-        let groups = before.iter().chain(&stored).flat_map(|(_, term)| &term.group);
+        let bundles = before.iter().chain(&stored).flat_map(|(_, term)| &term.bundle);
         let affected: BTreeSet<u128> =
-            groups.map(|volume| WriterTerm::key(volume).id).chain([id]).collect();
+            bundles.map(|volume| WriterTerm::key(volume).id).chain([id]).collect();
         self.stored.extend(stored.map(|entry| (id, entry)));
         for id in affected {
             match self.effective_term(id) {
@@ -425,9 +425,9 @@ impl WriterTerms {
     /// The generation, which counts replacements of a group's member, is compared before the stamp.
     fn effective_term(&self, id: u128) -> Option<WriterTerm> {
         let (stamp, own) = self.stored.get(&id)?;
-        let group =
-            own.group.iter().filter_map(|volume| self.stored.get(&WriterTerm::key(volume).id));
-        let later = group.filter(|(other, term)| {
+        let bundle =
+            own.bundle.iter().filter_map(|volume| self.stored.get(&WriterTerm::key(volume).id));
+        let later = bundle.filter(|(other, term)| {
             (term.generation, other) > (own.generation, stamp) && own.is_replicated_with(term)
         });
         let latest =
@@ -440,7 +440,7 @@ impl WriterTerms {
         self.by_id(WriterTerm::key(volume).id)
     }
 
-    /// The term in the volume's own record, even if a later one of its group counts instead.
+    /// The term in the volume's own record, even if a later one of its bundle counts instead.
     pub(crate) fn get_stored(&self, volume: &str) -> Option<&WriterTerm> {
         self.stored.get(&WriterTerm::key(volume).id).map(|(_, term)| term)
     }
@@ -474,14 +474,14 @@ impl WriterTerms {
         !term.removed && (term.writer, term.epoch) != (current.writer, current.epoch)
     }
 
-    /// The terms of a volume's group that agree with `term`, sorted by name. They disagree while volumes join or leave.
-    pub(crate) fn group_of<'a>(&'a self, term: &'a WriterTerm) -> Vec<&'a WriterTerm> {
-        if !term.group.contains(&term.volume) {
+    /// The terms of a volume's bundle that agree with `term`, sorted by name. They disagree while volumes join or leave.
+    pub(crate) fn bundle_of<'a>(&'a self, term: &'a WriterTerm) -> Vec<&'a WriterTerm> {
+        if !term.bundle.contains(&term.volume) {
             return vec![term];
         }
-        let terms = term.group.iter().filter_map(|volume| self.get(volume));
-        let key = (term.writer, term.epoch, &term.group);
-        terms.filter(|other| (other.writer, other.epoch, &other.group) == key).collect()
+        let terms = term.bundle.iter().filter_map(|volume| self.get(volume));
+        let key = (term.writer, term.epoch, &term.bundle);
+        terms.filter(|other| (other.writer, other.epoch, &other.bundle) == key).collect()
     }
 }
 
@@ -505,7 +505,7 @@ mod tests {
             in_sync: BTreeSet::new(),
             gaps: [(5, HistoryGap { writer: NodeId(2), after: 3 })].into(),
             known_epochs: [0, 7].into(),
-            group: vec!["db".to_owned(), "logs".to_owned()],
+            bundle: vec!["db".to_owned(), "logs".to_owned()],
             joined: [("logs".to_owned(), 7)].into(),
             missing: false,
             removed: false,
@@ -544,33 +544,33 @@ mod tests {
     }
 
     #[test]
-    fn latest_record_of_a_group_stands_for_all_its_volumes() {
+    fn latest_record_of_a_bundle_stands_for_all_its_volumes() {
         let both = ["db".to_owned(), "log".to_owned()];
         let term = |volume, before: Option<&WriterTerm>, epoch: u64| {
             let mut term = WriterTerm::begin(before, volume, NodeId(epoch.into()), epoch, Wall(0));
-            term.set_group(&both);
+            term.set_bundle(&both);
             term
         };
-        let group_of_db = |records: [WriterTerm; 2]| {
+        let bundle_of_db = |records: [WriterTerm; 2]| {
             let mut terms = WriterTerms::default();
             for term in records {
                 let stamp = Stamp { ms: term.epoch, counter: 0 };
                 terms.set(WriterTerm::key(&term.volume).id, Some((stamp, term)));
             }
-            let group = terms.group_of(terms.get("db").unwrap());
-            Vec::from_iter(group.iter().map(|term| (term.volume.clone(), term.epoch)))
+            let bundle = terms.bundle_of(terms.get("db").unwrap());
+            Vec::from_iter(bundle.iter().map(|term| (term.volume.clone(), term.epoch)))
         };
         let (db, log) = (term("db", None, 10), term("log", None, 10));
         let next_log = term("log", Some(&log), 20);
         let whole = both.clone().map(|volume| (volume, 20));
-        assert_eq!(group_of_db([db.clone(), next_log.clone()]), whole);
-        assert_eq!(group_of_db([next_log, db.clone()]), whole);
+        assert_eq!(bundle_of_db([db.clone(), next_log.clone()]), whole);
+        assert_eq!(bundle_of_db([next_log, db.clone()]), whole);
         let mut alone = term("log", Some(&log), 20);
-        alone.set_group(&both[1..]);
+        alone.set_bundle(&both[1..]);
         let rejoining = term("log", Some(&alone), 30);
-        assert_eq!(group_of_db([db.clone(), rejoining]), [("db".to_owned(), 10)]);
+        assert_eq!(bundle_of_db([db.clone(), rejoining]), [("db".to_owned(), 10)]);
         let joining = term("log", None, 20);
-        assert_eq!(group_of_db([db, joining]), [("db".to_owned(), 10)]);
+        assert_eq!(bundle_of_db([db, joining]), [("db".to_owned(), 10)]);
     }
 
     #[test]

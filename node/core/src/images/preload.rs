@@ -95,7 +95,7 @@ impl Preloads {
             return;
         }
         let is_standby = |service: &&Service| {
-            let mut terms = service.groups.values().flat_map(|group| group.terms.iter());
+            let mut terms = service.bundles.values().flat_map(|bundle| bundle.terms.iter());
             service.active().is_some() && terms.any(|term| term.copies.contains(&env.me))
         };
         let due_at = |service: &Service| match self.state_of(service) {

@@ -225,7 +225,7 @@ pub(super) fn crowding_warning(view: &View, service: &Service) -> Option<String>
         || spec.rebalance.is_some()
         || spec.controller.is_some()
         || spec.runs_once()
-        || service.groups.values().any(|group| group.is_shared)
+        || service.bundles.values().any(|bundle| bundle.is_shared)
     {
         return None;
     }

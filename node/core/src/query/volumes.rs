@@ -117,19 +117,19 @@ impl VolumeCatalog {
 impl Node {
     /// The volumes that are replicated together with this one, including it. Empty if it is replicated alone.
     pub fn bundled_volumes(&self, volume: &str) -> Vec<String> {
-        self.env.view.writer_terms().get(volume).map(|term| term.group.clone()).unwrap_or_default()
+        self.env.view.writer_terms().get(volume).map(|term| term.bundle.clone()).unwrap_or_default()
     }
 
     /// The size in bytes that a replicated volume's services ask for. The volume may not exist yet.
     pub fn volume_size(&self, volume: &str) -> Option<u64> {
         let mut users = self.env.view.services().volume_users();
-        users.find_map(|service| service.groups.get(volume)?.sizes.get(volume).copied())
+        users.find_map(|service| service.bundles.get(volume)?.sizes.get(volume).copied())
     }
 
-    /// The name of the service whose slot owns the volume's group.
+    /// The name of the service whose slot owns the volume's bundle.
     pub fn volume_owner(&self, volume: &str) -> Option<String> {
         let services = self.env.view.services();
-        let owner = services.mounted_group(volume)?.owner?;
+        let owner = services.mounted_bundle(volume)?.owner?;
         Some(services.get(owner.service)?.name().to_owned())
     }
 

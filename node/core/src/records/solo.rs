@@ -65,7 +65,7 @@ impl Records {
             solo.iter().any(|record| keys.contains(&record.key))
         };
         let waiting = env.view.services().volume_users().filter(|service| {
-            service.grouped_slots().any(|(_, group)| group.terms.iter().any(is_solo))
+            service.slots_with_bundles().any(|(_, bundle)| bundle.terms.iter().any(is_solo))
         });
         waiting.map(|service| service.id).collect()
     }

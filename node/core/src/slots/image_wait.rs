@@ -155,8 +155,8 @@ impl Reconciler<'_> {
     fn services_moving_with(&self, slot_id: SlotId) -> BTreeSet<ServiceId> {
         let is_companion = |other: &&SlotId| {
             let service = self.env.view.services().get(other.service);
-            let group = service.and_then(|service| service.group_of(other.slot));
-            group.is_some_and(|group| group.owner == Some(slot_id))
+            let bundle = service.and_then(|service| service.bundle_of(other.slot));
+            bundle.is_some_and(|bundle| bundle.owner == Some(slot_id))
         };
         let companions = self.tasks.slots().keys().filter(is_companion).map(|other| other.service);
         companions.chain([slot_id.service]).collect()

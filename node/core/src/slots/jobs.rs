@@ -131,7 +131,7 @@ impl Reconciler<'_> {
         match spec.mode {
             Mode::ReplicatedJob => {
                 self.resolve_claim_conflicts(pass);
-                self.review_groups(pass);
+                self.review_bundles(pass);
                 self.release_handed_over(pass);
                 self.take_open_slots(pass);
             }

@@ -75,16 +75,17 @@ impl Reconciler<'_> {
     fn leave_foreign_data(&mut self, pass: ServicePass, slot_id: SlotId) {
         let (view, me) = (&self.env.view, self.env.me);
         let Some(own_slot) = self.tasks.slots().get(&slot_id) else { return };
-        let Some(group) = pass.service.group_of(slot_id.slot) else { return };
-        let Some(latest) = group.term() else { return };
+        let Some(bundle) = pass.service.bundle_of(slot_id.slot) else { return };
+        let Some(latest) = bundle.term() else { return };
         let is_foreign = if own_slot.is_taken() {
             // A late record of the previous writer may have overwritten this task's term. The epochs of a host that has missed a
             // replacement say nothing about that.
             let is_successor = latest.generation == 0 && latest.epoch < own_slot.epoch.0
                 || self.volumes.has_overwritten_term(view, slot_id);
-            latest.starts_empty || group.terms.iter().all(|term| term.writer != me) && !is_successor
+            latest.starts_empty
+                || bundle.terms.iter().all(|term| term.writer != me) && !is_successor
         } else {
-            !group.terms.iter().any(|term| term.has_data_on(me))
+            !bundle.terms.iter().any(|term| term.has_data_on(me))
                 && !self.volumes.has_overwritten_term(view, slot_id)
                 || view.awaits_primary(pass.service, slot_id.slot, pass.now.wall)
         };
@@ -173,7 +174,7 @@ impl Reconciler<'_> {
             return false;
         }
         // A recorded writer of its volumes already tells every node where the member belongs.
-        if pass.service.group_of(slot_id.slot).is_some_and(|group| !group.terms.is_empty()) {
+        if pass.service.bundle_of(slot_id.slot).is_some_and(|bundle| !bundle.terms.is_empty()) {
             return true;
         }
         // Nothing binds the member to a host yet, so both sides of a network partition would start it.
@@ -184,6 +185,6 @@ impl Reconciler<'_> {
     }
 
     fn has_member_data(&self, pass: ServicePass, slot_id: SlotId) -> bool {
-        pass.service.group_of(slot_id.slot).is_some_and(|group| group.is_written_by(self.env.me))
+        pass.service.bundle_of(slot_id.slot).is_some_and(|bundle| bundle.is_written_by(self.env.me))
     }
 }

@@ -205,8 +205,8 @@ impl Reconciler<'_> {
         let Some(index) = service.crowded_slots().pop() else { return };
         let slot_id = SlotId { service: service.id, slot: Slot::Index(index) };
         let is_written_here = service
-            .group_of(slot_id.slot)
-            .is_some_and(|group| group.is_written_by(self.env.me) && !group.is_shared);
+            .bundle_of(slot_id.slot)
+            .is_some_and(|bundle| bundle.is_written_by(self.env.me) && !bundle.is_shared);
         if !is_written_here || !self.tasks.slots().contains_key(&slot_id) {
             return;
         }
@@ -287,7 +287,7 @@ impl Reconciler<'_> {
                 must_stay || !self.volumes.prepare_move(self.env, self.tasks, slot_id, now);
             let must_stay =
                 must_stay || lacks_images || !is_abandoned && !self.take_turn(pass, slot_id);
-            let is_shared = service.group_of(slot_id.slot).is_some_and(|group| group.is_shared);
+            let is_shared = service.bundle_of(slot_id.slot).is_some_and(|bundle| bundle.is_shared);
             self.decide_own_slot(pass, slot_id, |_, own_slot| match must_stay {
                 true => vec![Step::RecheckAt(now.at + RECHECK_DELAY * 5)],
                 false if is_abandoned => vec![Step::Release(Stop::from(refusal))],

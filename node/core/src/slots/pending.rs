@@ -98,12 +98,12 @@ pub(crate) fn pending_reasons(
 /// A volume of the slot that is backed up as pinned data and has no standby copy, so that nothing brings it to another host. A
 /// restore of the cluster leaves it on the first host.
 fn pinned_volume_of(service: &Service, index: u32) -> Option<&String> {
-    let group = service.group_of(Slot::Index(index))?;
-    if group.terms.iter().any(|term| !term.copies.is_empty()) {
+    let bundle = service.bundle_of(Slot::Index(index))?;
+    if bundle.terms.iter().any(|term| !term.copies.is_empty()) {
         return None;
     }
     service.active()?.pin()?;
-    if group.copies == 0 { group.volumes.first() } else { None }
+    if bundle.copies == 0 { bundle.volumes.first() } else { None }
 }
 
 /// Plans the open slots as a takeover would, to find out why each has no host.

@@ -216,7 +216,7 @@ impl Reconciler<'_> {
             let Some(occupancy) = self.env.view.occupancy(id) else { continue };
             let desired = &occupancy.desired;
             let Some(service) = self.env.view.services().get(id) else { continue };
-            let is_unique = service.groups.is_empty()
+            let is_unique = service.bundles.is_empty()
                 && service.active().is_some_and(ServiceSpec::has_unique_replicas);
             // Companions have no volume of their own to place: they move with their owner.
             let is_stateful = desired.request.volume.is_some() || is_unique;

@@ -115,7 +115,7 @@ impl Reconciler<'_> {
         self.review_completions(pass);
         self.review_members(pass);
         self.release_misplaced(pass);
-        self.review_groups(pass);
+        self.review_bundles(pass);
         self.release_handed_over(pass);
         self.take_open_slots(pass);
     }

@@ -85,7 +85,7 @@ fn handover(env: &Env, tasks: &Tasks, service: &Service, slot_id: SlotId) -> Opt
     });
     let Some((node, task)) = ended_tasks.max_by_key(|(_, task)| task.since) else {
         // The history may arrive after the release.
-        let writer = service.group_of(slot_id.slot)?.term()?.writer;
+        let writer = service.bundle_of(slot_id.slot)?.term()?.writer;
         let has_moved = writer != env.me && service.job.is_none();
         return has_moved.then(|| format!("its volume moves from {}", env.view.node_name(writer)));
     };

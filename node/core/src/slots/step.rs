@@ -121,9 +121,9 @@ impl Reconciler<'_> {
     /// Claims the slot with an epoch, the number that orders its claims, above all that this node knows of.
     fn claim(&mut self, slot_id: SlotId, replaces: Option<NodeId>, now: Now) {
         let service = self.env.view.services().get(slot_id.service);
-        // The last writer term of a replication group may have been another slot's.
-        let group = service.and_then(|service| service.group_of(slot_id.slot));
-        let term_epoch = group.and_then(|group| group.term()).map_or(0, |term| term.epoch);
+        // The last writer term of a bundle may have been another slot's.
+        let bundle = service.and_then(|service| service.bundle_of(slot_id.slot));
+        let term_epoch = bundle.and_then(|bundle| bundle.term()).map_or(0, |term| term.epoch);
         let highest_epoch =
             self.env.view.claims().highest(slot_id).0.max(self.tasks.inherited_epoch(slot_id));
         let has_volumes =

@@ -175,7 +175,7 @@ impl Reconciler<'_> {
             let has_host =
                 own_share.contains_key(&slot.index) || preemptions.contains_key(&slot.index);
             if !has_host
-                && service.groups.is_empty()
+                && service.bundles.is_empty()
                 && self.env.view.claims().on(slot_id).is_empty()
             {
                 continue;
@@ -245,8 +245,8 @@ fn candidates(
     }
     let mut choices = own_share.get(&index)?.clone();
     // A new owner goes to its running companions, so that they need not restart.
-    let group = service.group_of(slot).filter(|group| group.is_shared);
-    if let Some(host) = group.and_then(|group| env.view.host_of_companions(group)) {
+    let bundle = service.bundle_of(slot).filter(|bundle| bundle.is_shared);
+    if let Some(host) = bundle.and_then(|bundle| env.view.host_of_companions(bundle)) {
         choices.sort_by_key(|node| *node != host);
     }
     Some(choices)

@@ -313,8 +313,8 @@ impl Tasks {
     /// Raises the epoch of an adopted slot to that of the last term in which this node has written its volumes. The claim may have
     /// been raised after its container was created, when volumes joined its bundle or it became their owner.
     fn recover_term_epoch(&mut self, slot_id: SlotId, service: &Service, now: Now) {
-        let terms = service.group_of(slot_id.slot).into_iter().flat_map(|group| &group.terms);
-        let mounted = terms.filter(|term| service.groups.contains_key(&term.volume));
+        let terms = service.bundle_of(slot_id.slot).into_iter().flat_map(|bundle| &bundle.terms);
+        let mounted = terms.filter(|term| service.bundles.contains_key(&term.volume));
         if let Some(epoch) =
             mounted.filter_map(|term| term.last_epoch_of(self.local_node.node)).max()
         {

@@ -1,4 +1,4 @@
-//! Where the services of a [bundle](crate::desired::bundle_label) run: on a host that has room for all of them, and for a group that is
+//! Where the services of a [bundle](crate::desired::bundle_label) run: on a host that has room for all of them, and for a part that is
 //! still joining, on the host of its anchor.
 //!
 //! Both are preferences. A bundle that fits nowhere still fails over, and its services start as far as there is room.
@@ -14,7 +14,7 @@ use shoal_model::spec::volume_policy::WITH;
 use shoal_model::spec::{Mode, ServiceSpec};
 
 use crate::desired::bundle_label::Anchor;
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::desired::services::Service;
 use crate::view::View;
 use crate::view::occupancy::DesiredSlots;
@@ -57,8 +57,8 @@ pub(crate) fn needs_room(spec: &ServiceSpec) -> bool {
 }
 
 impl View {
-    /// Whether the host has room for those replicas of the group's services that it does not run yet, and that have not finished.
-    pub(crate) fn has_room_for(&self, group: &ReplicationGroup, node: NodeId) -> bool {
+    /// Whether the host has room for those replicas of the bundle's services that it does not run yet, and that have not finished.
+    pub(crate) fn has_room_for(&self, bundle: &Bundle, node: NodeId) -> bool {
         let missing = |service: &Service| {
             let spec = service.active().filter(|spec| needs_room(spec))?;
             let occupancy = self.occupancy(service.id)?;
@@ -68,40 +68,35 @@ impl View {
             let is_missing = |slot: Slot| {
                 !service.finished.contains(slot) && !occupancy.loaded().any(|it| it == (slot, node))
             };
-            let slots = service.grouped_slots().filter(|(index, own)| {
-                // A service with volumes per slot may have its other slots in other groups.
-                (own.volumes == group.volumes || own.anchor().is_some())
+            let slots = service.slots_with_bundles().filter(|(index, own)| {
+                // A service with volumes per slot may have its other slots in other bundles.
+                (own.volumes == bundle.volumes || own.anchor().is_some())
                     && is_missing(Slot::Index(*index))
             });
             Some((request(service.id, spec), slots.count()))
         };
-        let services = group.hosted_services().iter().filter_map(|id| self.services.get(*id));
+        let services = bundle.hosted_services().iter().filter_map(|id| self.services.get(*id));
         let replicas = Vec::from_iter(services.filter_map(missing));
         has_room(self.cluster(), node, replicas.iter().map(|(request, count)| (request, *count)))
     }
 
-    /// Restricts the slot of a group's owner to the hosts that suit the other services, as far as one of them can take it.
-    pub(super) fn prefer_common_hosts(
-        &self,
-        group: &ReplicationGroup,
-        request: &mut Request,
-        slot: u32,
-    ) {
-        let (cluster, companions) = (self.cluster(), self.companion_requests(group));
+    /// Restricts the slot of a bundle's owner to the hosts that suit the other services, as far as one of them can take it.
+    pub(super) fn prefer_common_hosts(&self, bundle: &Bundle, request: &mut Request, slot: u32) {
+        let (cluster, companions) = (self.cluster(), self.companion_requests(bundle));
         for companion in &companions {
             prefer(cluster, request, slot, |id| suits(cluster, companion, id));
         }
-        prefer(cluster, request, slot, |id| self.has_room_for(group, id));
-        if let Some(writer) = group.anchor().and_then(|anchor| anchor.writer)
-            && self.can_host(group, writer)
+        prefer(cluster, request, slot, |id| self.has_room_for(bundle, id));
+        if let Some(writer) = bundle.anchor().and_then(|anchor| anchor.writer)
+            && self.can_host(bundle, writer)
         {
             prefer(cluster, request, slot, |id| id == writer);
         }
     }
 
-    /// Whether the host suits all services of the group, and has room for them.
-    fn can_host(&self, group: &ReplicationGroup, node: NodeId) -> bool {
-        self.suits_all(group.hosted_services(), node) && self.has_room_for(group, node)
+    /// Whether the host suits all services of the bundle, and has room for them.
+    fn can_host(&self, bundle: &Bundle, node: NodeId) -> bool {
+        self.suits_all(bundle.hosted_services(), node) && self.has_room_for(bundle, node)
     }
 
     /// Whether the host satisfies the constraints of all these services.
@@ -117,10 +112,10 @@ impl View {
             self.occupancy(*id).is_some_and(|occupancy| occupancy.desired.reserves_anything())
         };
         let owners = self.services.volume_users().filter(|service| {
-            service.groups.values().any(|group| {
-                group.owner.is_some_and(|owner| owner.service == service.id)
-                    && group.has_partners()
-                    && group.hosted_services().iter().any(reserves)
+            service.bundles.values().any(|bundle| {
+                bundle.owner.is_some_and(|owner| owner.service == service.id)
+                    && bundle.has_partners()
+                    && bundle.hosted_services().iter().any(reserves)
             })
         });
         owners.map(|service| (service.id, self.desired_slots(service))).collect()
@@ -128,41 +123,41 @@ impl View {
 
     /// Warns that the service's volumes are not yet, or not for all members, in the bundle that its label asks for.
     pub(super) fn bundle_warning(&self, service: &Service) -> Option<Problem> {
-        let group = service.groups.values().find(|group| group.bundle.is_some())?;
+        let bundle = service.bundles.values().find(|bundle| bundle.labelled.is_some())?;
         let older = self.members().lacking(Feature::Bundles).join(", ");
-        let text = match group.anchor() {
+        let text = match bundle.anchor() {
             _ if !older.is_empty() => format!(
                 "service {} has the label {WITH}, which an older shoal ignores, so its bundle cannot use these hosts: upgrade {older}",
                 service.name()
             ),
             Some(anchor) => format!(
                 "volume {} of service {} has not joined the bundle of {} yet, so a crash can leave them at different moments: {}",
-                group.name(),
+                bundle.name(),
                 service.name(),
                 anchor.name,
-                self.describe_join(group, anchor)
+                self.describe_join(bundle, anchor)
             ),
             None => return None,
         };
         Some(Problem::new(ProblemKind::Storage, Subject::Service(service.name().to_owned()), text))
     }
 
-    /// Says what a group that is joining waits for.
-    fn describe_join(&self, group: &ReplicationGroup, anchor: &Anchor) -> String {
-        let (Some(writer), Some(_)) = (anchor.writer, group.owner) else {
+    /// Says what a bundle that is joining waits for.
+    fn describe_join(&self, bundle: &Bundle, anchor: &Anchor) -> String {
+        let (Some(writer), Some(_)) = (anchor.writer, bundle.owner) else {
             return "it moves only while its service and the bundle are running".to_owned();
         };
         let host = self.node_name(writer);
-        if let Some(absent) = anchor.absent.first().copied().or(group.absent_hosts().next()) {
+        if let Some(absent) = anchor.absent.first().copied().or(bundle.absent_hosts().next()) {
             format!(
                 "the bundle is not fenced, so it waits until {} is back, or is removed with `shoal node rm`",
                 self.node_name(absent)
             )
-        } else if group.is_written_by(writer) {
+        } else if bundle.is_written_by(writer) {
             "it needs a standby copy on the same host as the bundle's".to_owned()
-        } else if !self.suits_all(&group.services, writer) {
+        } else if !self.suits_all(&bundle.services, writer) {
             format!("{host} does not satisfy its constraints")
-        } else if !self.has_room_for(group, writer) {
+        } else if !self.has_room_for(bundle, writer) {
             format!("{host} has no room for it")
         } else {
             format!("it is copied to {host}, and then moves there")

@@ -19,7 +19,7 @@ impl View {
         let Some((spec, job)) = service.active().zip(service.job.as_ref()) else {
             return Vec::new();
         };
-        if job.last_runs.is_empty() || !service.groups.is_empty() {
+        if job.last_runs.is_empty() || !service.bundles.is_empty() {
             return Vec::new();
         }
         let request = self.request(service.id, spec);

@@ -81,7 +81,7 @@ impl Service {
         }
         // A member still needs replacing if it has old data: it was neither restored nor already set to start empty.
         let left = self.group_members().filter(|member| {
-            let term = self.group_of(member.slot).and_then(|group| group.term());
+            let term = self.bundle_of(member.slot).and_then(|bundle| bundle.term());
             term.is_some_and(|term| !term.starts_empty) && !self.is_restored_member(member.slot)
         });
         let left = Vec::from_iter(left.map(|member| self.member_name(member.slot)));
@@ -128,7 +128,7 @@ impl View {
     /// Whether a replaced primary has to wait for a successor. If it returned sooner, it could keep its role, and the others would
     /// copy its empty data. No timeout ends the wait, and neither does the state of the others, which may be unready without a primary.
     pub(crate) fn awaits_primary(&self, service: &Service, slot: Slot, wall: Wall) -> bool {
-        let term = service.group_of(slot).and_then(|group| group.term());
+        let term = service.bundle_of(slot).and_then(|bundle| bundle.term());
         let is_successor = |primary: &Primary| primary.is_confirmed && primary.slot != slot;
         term.is_some_and(|term| term.awaits_primary)
             && service.primary_name().is_some()

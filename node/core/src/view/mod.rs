@@ -218,11 +218,11 @@ impl View {
         }
         // Services that share a replicated volume run on one host, which is chosen by the constraints of all of them. A
         // change of one therefore concerns the others.
-        let groups =
-            ids.iter().filter_map(|id| self.services.get(*id)).map(|service| &service.groups);
-        let groups = groups.flat_map(|groups| groups.values());
-        changed_ids.extend(groups.flat_map(|group| {
-            group.bundle.as_ref().map_or(&group.services, |bundle| &bundle.services)
+        let bundles =
+            ids.iter().filter_map(|id| self.services.get(*id)).map(|service| &service.bundles);
+        let bundles = bundles.flat_map(|bundles| bundles.values());
+        changed_ids.extend(bundles.flat_map(|bundle| {
+            bundle.labelled.as_ref().map_or(&bundle.services, |labelled| &labelled.services)
         }));
         self.changes.invalidate_and_report(changed_ids);
     }
@@ -363,9 +363,9 @@ impl View {
             stale_ids.iter().filter_map(|id| host(*id, self.members().get(*id)?)).collect();
         if hosts.iter().any(|host| self.placement.is_changed(host)) {
             // The hosts that a service with replicated volumes may use depend on which hosts exist and are available.
-            let grouped_services =
-                self.services.volume_users().filter(|service| !service.groups.is_empty());
-            self.changes.invalidate_services(grouped_services.map(|service| service.id));
+            let services_with_bundles =
+                self.services.volume_users().filter(|service| !service.bundles.is_empty());
+            self.changes.invalidate_services(services_with_bundles.map(|service| service.id));
         }
         let is_any_dedicated = hosts.iter().any(is_dedicated);
         self.placement.put_hosts(hosts, &self.claims, self.changes.stale_slots());

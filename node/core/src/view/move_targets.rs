@@ -43,7 +43,7 @@ impl View {
             admits(self.cluster(), &request, *id, index, count as u32).is_ok()
         };
         // The record of the volume's writer lists the hosts that have, or are getting, a standby copy.
-        let term = service.group_of(Slot::Index(index)).and_then(|group| group.term());
+        let term = service.bundle_of(Slot::Index(index)).and_then(|bundle| bundle.term());
         let standbys = term.into_iter().flat_map(|term| term.in_sync.iter().chain(&term.copies));
         if let Some(standby) = standbys.copied().find(can_take) {
             return Some(standby);

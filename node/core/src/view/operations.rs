@@ -32,7 +32,7 @@ impl<'a> RestoreScope<'a> {
 /// Whether the service mounts the volume, or another one of its bundle.
 fn depends_on(service: &Service, volume: &str) -> bool {
     service.task_template.volume_names().any(|name| name == volume)
-        || service.groups.values().any(|group| group.volumes.iter().any(|name| name == volume))
+        || service.bundles.values().any(|bundle| bundle.volumes.iter().any(|name| name == volume))
 }
 
 /// Whether the operation works on the service's stack or on its data.

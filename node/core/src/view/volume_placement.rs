@@ -1,6 +1,6 @@
-//! How [replication groups](crate::desired::groups) restrict placement.
+//! How [bundles](crate::desired::bundles) restrict placement.
 //!
-//! An owner is placed on a host that has the group's data, and among those on one that satisfies its companions' constraints. That
+//! An owner is placed on a host that has the bundle's data, and among those on one that satisfies its companions' constraints. That
 //! second rule is a preference: a sidecar with an impossible constraint must not stop a database or prevent its failover. A
 //! companion is placed only on the recorded writer's host.
 
@@ -16,7 +16,7 @@ use shoal_model::slot::{Phase, Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::volume_policy::FAILOVER;
 
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::desired::services::Service;
 use crate::view::View;
 use crate::view::affinity::is_anchor;
@@ -137,7 +137,7 @@ pub(crate) fn companion_wait_reason(
 }
 
 impl View {
-    /// The desired slots of a service, with the restrictions of its replication groups.
+    /// The desired slots of a service, with the restrictions of its bundles.
     pub(super) fn desired_slots(&self, service: &Service) -> Option<DesiredSlots> {
         let mut desired = DesiredSlots::of(service)?;
         desired.request = self.request_near_data(service, service.active()?);
@@ -149,15 +149,17 @@ impl View {
         for (slot, host) in self.hosts_of_job_data(service) {
             require(self.cluster(), &mut desired.request, slot, |id| id == host);
         }
-        for (slot, group) in service.grouped_slots().filter(|(_, group)| group.has_partners()) {
+        for (slot, bundle) in
+            service.slots_with_bundles().filter(|(_, bundle)| bundle.has_partners())
+        {
             if service.is_companion_slot(Slot::Index(slot)) {
                 continue;
             }
-            self.prefer_common_hosts(group, &mut desired.request, slot);
+            self.prefer_common_hosts(bundle, &mut desired.request, slot);
             // Rebalancing counts a single replica. Its companions would move too and make the target the fullest host
             // in turn.
             desired.movable &=
-                self.companions_of(group).next().is_none() && group.anchor().is_none();
+                self.companions_of(bundle).next().is_none() && bundle.anchor().is_none();
         }
         self.keep_members_apart(service, &mut desired.request);
         // A crowded slot has its data on a host that may not run that many of the service's replicas.
@@ -186,10 +188,10 @@ impl View {
                 let member = format!("{}.{slot}", service.name());
                 return Some((slot, Obstacle::MemberDataElsewhere { host, member }));
             }
-            let group = service.group_of(Slot::Index(slot))?;
-            let volume = group.volumes.first()?.clone();
-            if group.policy.is_unfenced {
-                let term = group.term()?;
+            let bundle = service.bundle_of(Slot::Index(slot))?;
+            let volume = bundle.volumes.first()?.clone();
+            if bundle.policy.is_unfenced {
+                let term = bundle.term()?;
                 let mut standbys = term.in_sync.iter().chain(&term.copies);
                 let standby = standbys.find(|id| self.members().holds_claims(**id));
                 let standby = standby.map_or("HOST".to_owned(), |id| self.node_name(*id));
@@ -203,54 +205,56 @@ impl View {
     pub(crate) fn request_near_data(&self, service: &Service, spec: &ServiceSpec) -> Request {
         let cluster = self.cluster();
         let mut request = self.request(service.id, spec);
-        for (slot, group) in service.grouped_slots() {
+        for (slot, bundle) in service.slots_with_bundles() {
             if service.is_companion_slot(Slot::Index(slot)) {
-                require(cluster, &mut request, slot, |id| group.is_written_by(id));
+                require(cluster, &mut request, slot, |id| bundle.is_written_by(id));
                 continue;
             }
             // All slots share the request, so volumes that differ between them go by their template.
-            let differs = request.volume.take().is_some_and(|other| other != group.name());
+            let differs = request.volume.take().is_some_and(|other| other != bundle.name());
             let templates = if differs { spec.replication.as_ref() } else { None };
             request.volume = Some(
-                templates.map_or_else(|| group.name(), |templates| templates.names.join(", ")),
+                templates.map_or_else(|| bundle.name(), |templates| templates.names.join(", ")),
             );
             // The volumes have never had a writer, so any host will do.
-            if group.terms.is_empty() {
+            if bundle.terms.is_empty() {
                 continue;
             }
             // No host may have all volumes after different histories were joined. The driver then fetches the missing ones.
-            let terms = || group.terms.iter();
+            let terms = || bundle.terms.iter();
             require(cluster, &mut request, slot, |id| terms().any(|term| term.has_data_on(id)));
             prefer(cluster, &mut request, slot, |id| terms().all(|term| term.has_data_on(id)));
         }
         request
     }
 
-    /// The services that are in a group or are joining it, and have something to run, other than the one whose host they follow.
+    /// The services that are in a bundle or are joining it, and have something to run, other than the one whose host they follow.
     pub(crate) fn companions_of<'v>(
         &'v self,
-        group: &'v ReplicationGroup,
+        bundle: &'v Bundle,
     ) -> impl Iterator<Item = (&'v Service, &'v ServiceSpec)> {
-        let owner = group.owner.map(|slot_id| slot_id.service);
-        let companion_ids = group.hosted_services().iter().filter(move |id| Some(**id) != owner);
+        let owner = bundle.owner.map(|slot_id| slot_id.service);
+        let companion_ids = bundle.hosted_services().iter().filter(move |id| Some(**id) != owner);
         let services = companion_ids.filter_map(|id| self.services.get(*id));
         let has_work = |service: &&Service| {
-            service.grouped_slots().any(|(slot, _)| !service.finished.contains(Slot::Index(slot)))
+            service
+                .slots_with_bundles()
+                .any(|(slot, _)| !service.finished.contains(Slot::Index(slot)))
         };
         services.filter(has_work).filter_map(|service| Some((service, service.active()?)))
     }
 
-    pub(crate) fn companion_requests(&self, group: &ReplicationGroup) -> Vec<Request> {
-        self.companions_of(group).map(|(service, spec)| self.request(service.id, spec)).collect()
+    pub(crate) fn companion_requests(&self, bundle: &Bundle) -> Vec<Request> {
+        self.companions_of(bundle).map(|(service, spec)| self.request(service.id, spec)).collect()
     }
 
-    /// A live host on which companions of the group still claim unfinished slots.
-    pub(crate) fn host_of_companions(&self, group: &ReplicationGroup) -> Option<NodeId> {
-        let services = group.services.iter().filter_map(|id| self.services.get(*id));
+    /// A live host on which companions of the bundle still claim unfinished slots.
+    pub(crate) fn host_of_companions(&self, bundle: &Bundle) -> Option<NodeId> {
+        let services = bundle.services.iter().filter_map(|id| self.services.get(*id));
         let claims = services.flat_map(|service| {
             let is_member = |slot: Slot| {
                 service.is_companion_slot(slot)
-                    && service.group_of(slot).is_some_and(|other| other.volumes == group.volumes)
+                    && service.bundle_of(slot).is_some_and(|other| other.volumes == bundle.volumes)
             };
             let slots = self.claims.slots(service.id).filter(move |(slot, _)| is_member(*slot));
             slots.flat_map(|(_, holders)| holders)
@@ -262,7 +266,7 @@ impl View {
         });
         running_claims
             .map(|(node, _)| *node)
-            .min_by_key(|node| (!group.is_written_by(*node), *node))
+            .min_by_key(|node| (!bundle.is_written_by(*node), *node))
     }
 
     /// The slot that `from` should hand over next to spread the replicated volumes, and its target. The target may have no
@@ -300,13 +304,13 @@ impl View {
 
     /// Admits the hosts that an owner's slot could use if they had a standby copy.
     fn ignore_data(&self, service: &Service, request: &mut Request) {
-        for (slot, group) in service.grouped_slots() {
+        for (slot, bundle) in service.slots_with_bundles() {
             if service.is_companion_slot(Slot::Index(slot)) {
                 continue;
             }
             // This lifts all exclusions of hosts for the slot, so the companions' preferences are applied again.
             request.passed_over.retain(|(other, _)| *other != slot);
-            for companion in self.companion_requests(group) {
+            for companion in self.companion_requests(bundle) {
                 prefer(self.cluster(), request, slot, |id| suits(self.cluster(), &companion, id));
             }
         }

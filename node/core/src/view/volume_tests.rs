@@ -1,4 +1,4 @@
-//! Tests that replication groups are updated incrementally, with the same result as from scratch.
+//! Tests that bundles are updated incrementally, with the same result as from scratch.
 
 use membership::time::Wall;
 use proptest::prelude::*;
@@ -44,9 +44,9 @@ fn service_body(name: u128, replicas: u32, mounts: &[(&str, u8)]) -> Vec<u8> {
     json!({ "v": 1, "created_ms": 1, "created_counter": 0, "spec": spec }).to_string().into_bytes()
 }
 
-fn term_body(volume: &str, epoch: u64, group: &[&str]) -> Vec<u8> {
+fn term_body(volume: &str, epoch: u64, bundle: &[&str]) -> Vec<u8> {
     let mut term = WriterTerm::begin(None, volume, NodeId(epoch.min(2).into()), epoch, Wall(0));
-    term.group = group.iter().map(ToString::to_string).collect();
+    term.bundle = bundle.iter().map(ToString::to_string).collect();
     term.known_epochs.insert(1);
     term.stored()
 }
@@ -67,9 +67,9 @@ fn edit() -> impl Strategy<Value = (Key, Option<Vec<u8>>)> {
             (service_key(id), Some(with_bundle(&service_body(name, replicas, &mounts), key)))
         },
     );
-    let group = prop::sample::subsequence(SOURCES[..5].to_vec(), 0..=5);
-    let term = (0..5usize, 1..4u64, group).prop_map(|(index, epoch, group)| {
-        (WriterTerm::key(SOURCES[index]), Some(term_body(SOURCES[index], epoch, &group)))
+    let bundle = prop::sample::subsequence(SOURCES[..5].to_vec(), 0..=5);
+    let term = (0..5usize, 1..4u64, bundle).prop_map(|(index, epoch, bundle)| {
+        (WriterTerm::key(SOURCES[index]), Some(term_body(SOURCES[index], epoch, &bundle)))
     });
     let removal = (1..6u128).prop_map(|id| (service_key(id), None::<Vec<u8>>));
     prop_oneof![4 => service, 2 => term, 1 => removal]
@@ -79,27 +79,27 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn incremental_groups_match_a_rebuild(edits in prop::collection::vec(edit(), 1..20)) {
+    fn incremental_bundles_match_a_rebuild(edits in prop::collection::vec(edit(), 1..20)) {
         let mut view = empty_view();
         for (ms, (key, body)) in (1..).zip(edits) {
             let before = view.services.clone();
             write(&mut view, key, ms, body);
-            if before.groups_version() == view.services.groups_version() {
+            if before.bundles_version() == view.services.bundles_version() {
                 for volume in SOURCES {
-                    prop_assert_eq!(before.mounted_group(volume), view.services.mounted_group(volume));
+                    prop_assert_eq!(before.mounted_bundle(volume), view.services.mounted_bundle(volume));
                 }
             }
             view.refresh(Instant(ms));
             let rebuilt = Services::read(&view.registers);
             for (service, expected) in view.services.iter().zip(rebuilt.iter()) {
                 prop_assert_eq!(&service.spec, &expected.spec);
-                prop_assert_eq!(&service.groups, &expected.groups);
+                prop_assert_eq!(&service.bundles, &expected.bundles);
                 let desired = view.occupancy(service.id).map(|occupancy| &occupancy.desired);
                 prop_assert!(desired == view.desired_slots(expected).as_ref());
                 prop_assert_eq!(&service.writer_terms, &expected.writer_terms);
-                for group in service.groups.values() {
-                    let terms = group.volumes.iter().filter_map(|name| view.writer_terms.get(name));
-                    prop_assert!(terms.eq(group.terms.iter()));
+                for bundle in service.bundles.values() {
+                    let terms = bundle.volumes.iter().filter_map(|name| view.writer_terms.get(name));
+                    prop_assert!(terms.eq(bundle.terms.iter()));
                 }
             }
         }
@@ -134,19 +134,19 @@ fn a_key_joins_no_services_of_different_namespaces() {
         let body = with_bundle(&service_body(id, 1, &[(volume, 1)]), "shop");
         write(&mut view, service_key(id), 1, Some(body));
     }
-    assert_eq!(view.services.mounted_group("a").unwrap().volumes, ["a", "b"]);
+    assert_eq!(view.services.mounted_bundle("a").unwrap().volumes, ["a", "b"]);
     let name = view.services.get(ServiceId(2)).unwrap().name().to_owned();
     let namespace = Namespace { name, allow: BTreeSet::new(), share: Share::default() };
     let changed = view.services.set_namespaces(Namespaces::default().with(namespace));
     view.services_changed(&changed);
-    assert_eq!(view.services.mounted_group("a").unwrap().volumes, ["a"]);
+    assert_eq!(view.services.mounted_bundle("a").unwrap().volumes, ["a"]);
 }
 
 #[test]
-fn a_service_without_volumes_leaves_the_groups_unchanged() {
+fn a_service_without_volumes_leaves_the_bundles_unchanged() {
     let mut view = empty_view();
     write(&mut view, service_key(1), 1, Some(service_body(1, 1, &[("a", 1)])));
-    let before = view.services.groups_version();
+    let before = view.services.bundles_version();
     write(&mut view, service_key(2), 2, Some(service_body(2, 1, &[])));
-    assert_eq!(view.services.groups_version(), before);
+    assert_eq!(view.services.bundles_version(), before);
 }

@@ -12,7 +12,7 @@ use shoal_model::io::problem::{Problem, ProblemKind, Subject, decode};
 use shoal_model::spec::volumes::COPIES;
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
 
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::desired::networks::Network;
 use crate::desired::services::Service;
 use crate::view::View;
@@ -99,9 +99,8 @@ impl View {
         }
         let fenced_services = self.replicating_services().filter(|(service, spec)| {
             // With two members, the writer ends the fencing that nobody has chosen.
-            let stays_fenced =
-                |group: &Arc<ReplicationGroup>| all > 2 || !group.has_default_partition;
-            spec.partition == Partition::Fenced && service.groups.values().any(stays_fenced)
+            let stays_fenced = |bundle: &Arc<Bundle>| all > 2 || !bundle.has_default_partition;
+            spec.partition == Partition::Fenced && service.bundles.values().any(stays_fenced)
         });
         let services = names(fenced_services)?;
         let remedy = if alive < all {

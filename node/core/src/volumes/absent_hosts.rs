@@ -17,10 +17,10 @@ const RETURN_DELAY: Millis = Millis(20_000);
 
 /// The hosts that have had a copy of the volume, and are down or have only just returned. Wakes the owner when a return is complete.
 pub(super) fn find(env: &mut Env, volume: &str, at: Instant) -> BTreeSet<NodeId> {
-    let group = env.view.services().mounted_group(volume);
-    let group =
-        group.filter(|group| group.partition != Partition::Fenced && !group.policy.is_unfenced);
-    let Some((group, term)) = group.zip(env.view.writer_terms().get(volume)) else {
+    let bundle = env.view.services().mounted_bundle(volume);
+    let bundle =
+        bundle.filter(|bundle| bundle.partition != Partition::Fenced && !bundle.policy.is_unfenced);
+    let Some((bundle, term)) = bundle.zip(env.view.writer_terms().get(volume)) else {
         return BTreeSet::new();
     };
     let mut absent = BTreeSet::new();
@@ -34,7 +34,7 @@ pub(super) fn find(env: &mut Env, volume: &str, at: Instant) -> BTreeSet<NodeId>
             absent.insert(*host);
         } else if term.absent.contains(host) && at < returned_at {
             absent.insert(*host);
-            if let Some(owner) = group.owner {
+            if let Some(owner) = bundle.owner {
                 env.agenda.at(owner.service, returned_at);
             }
         }

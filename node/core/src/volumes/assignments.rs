@@ -12,7 +12,7 @@ use shoal_model::io::volumes::{Labels, PromotionRequest, Takeover, VolumeAssignm
 use shoal_model::slot::SlotId;
 
 use super::roles::RoleInputs;
-use super::{is_written_with, may_mount, names, recorded_group};
+use super::{is_written_with, may_mount, names, recorded_bundle};
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
@@ -112,7 +112,7 @@ impl Volumes {
         }
         RoleInputs {
             terms_version: env.view.writer_terms().version(),
-            groups_version: env.view.services().groups_version(),
+            bundles_version: env.view.services().bundles_version(),
             me: env.me,
             is_clone: self.is_clone,
             live_members,
@@ -145,11 +145,11 @@ impl Volumes {
                 continue;
             }
             for volume in service.volumes_of(slot_id.slot) {
-                let group = recorded_group(&env.view, &volume);
-                if let Some(first) = names(&group).into_iter().next()
+                let bundle = recorded_bundle(&env.view, &volume);
+                if let Some(first) = names(&bundle).into_iter().next()
                     && self.has_lease(&env.view, &volume, env.handled) == Some(false)
                 {
-                    suspects.insert(first, suspects_of(env, &group));
+                    suspects.insert(first, suspects_of(env, &bundle));
                 }
             }
         }
@@ -188,7 +188,7 @@ impl Volumes {
         })
     }
 
-    /// The promotions that a slot's task needs, by the first volume of each recorded group. Volumes with different histories are
+    /// The promotions that a slot's task needs, by the first volume of each recorded bundle. Volumes with different histories are
     /// fetched separately.
     fn promotions_for(
         &self,
@@ -214,7 +214,7 @@ impl Volumes {
             let needed = if run.is_unstarted() {
                 !self.is_confirmed_for(&volume, epoch, task)
             } else {
-                // A volume that has joined the group of a running task, for a companion or for the next task.
+                // A volume that has joined the bundle of a running task, for a companion or for the next task.
                 let is_mine = |term: &WriterTerm| (term.writer, term.epoch) == (env.me, epoch);
                 !record.is_some_and(is_mine)
                     && !is_written_with(env, run, &volume)
@@ -229,7 +229,7 @@ impl Volumes {
             {
                 continue;
             }
-            let group = recorded_group(&env.view, &volume);
+            let bundle = recorded_bundle(&env.view, &volume);
             let labels = mount_labels(&env.view, service, &volume);
             let starts_empty =
                 record.is_some_and(|term| term.starts_empty && term.writer == env.me);
@@ -237,39 +237,39 @@ impl Volumes {
                 task: Some(task),
                 labels,
                 takeover: starts_empty.then_some(Takeover::Empty),
-                ..promotion_params(env, &group, Some(slot_id), epoch)
+                ..promotion_params(env, &bundle, Some(slot_id), epoch)
             };
             // The volume joins while a companion writes it. Nothing is replicated during a wait for a possible successor.
-            if promotion.last == Some(env.me) && !run.is_unstarted() && is_mounted(tasks, &group) {
+            if promotion.last == Some(env.me) && !run.is_unstarted() && is_mounted(tasks, &bundle) {
                 promotion.peers.clear();
             }
-            promotions.insert(names(&group).into_iter().next().unwrap_or(volume), promotion);
+            promotions.insert(names(&bundle).into_iter().next().unwrap_or(volume), promotion);
         }
         promotions
     }
 }
 
 /// Whether a task that has started on this host mounts one of the volumes.
-fn is_mounted(tasks: &Tasks, group: &[&WriterTerm]) -> bool {
+fn is_mounted(tasks: &Tasks, bundle: &[&WriterTerm]) -> bool {
     let runs = tasks.slots().values().filter_map(|own| own.run.as_ref());
     let mut started = runs.filter(|run| !run.is_unstarted());
-    started.any(|run| group.iter().any(|term| may_mount(run, &term.volume)))
+    started.any(|run| bundle.iter().any(|term| may_mount(run, &term.volume)))
 }
 
-/// Builds the parameters of a promotion. `group` is empty for a volume without a record, in which case any member
+/// Builds the parameters of a promotion. `bundle` is empty for a volume without a record, in which case any member
 /// may have data.
 pub(super) fn promotion_params(
     env: &Env,
-    group: &[&WriterTerm],
+    bundle: &[&WriterTerm],
     slot_id: Option<SlotId>,
     epoch: u64,
 ) -> PromotionRequest {
     let members = env.view.members();
     // The recorded writer. If there is one, a task asks only the hosts that have or had a standby copy.
-    let last = group.first().map(|term| term.writer);
+    let last = bundle.first().map(|term| term.writer);
     let reached = |id: &NodeId| *id != env.me && members.holds_claims(*id);
     let mut ask: BTreeSet<NodeId> =
-        group.iter().flat_map(|term| &term.copies | &term.in_sync).collect();
+        bundle.iter().flat_map(|term| &term.copies | &term.in_sync).collect();
     match slot_id.filter(|_| last.is_some()) {
         Some(slot_id) => ask.extend(likely_former_standbys(env, slot_id, &ask)),
         None => ask.extend(members.other_live(env.me)),
@@ -287,28 +287,28 @@ pub(super) fn promotion_params(
         writer_alive,
         writer_left: last.is_some_and(|id| members.state(id) == Some(MemberState::Left)),
         peers: ask,
-        suspects: suspects_of(env, group),
-        in_sync: WriterTerm::in_sync_for_all(group.iter().copied()),
+        suspects: suspects_of(env, bundle),
+        in_sync: WriterTerm::in_sync_for_all(bundle.iter().copied()),
         takeover: None,
         labels: Labels::new(),
     }
 }
 
-/// The group's writer and standbys that this node believes to be down.
-fn suspects_of(env: &Env, group: &[&WriterTerm]) -> BTreeSet<NodeId> {
+/// The bundle's writer and standbys that this node believes to be down.
+fn suspects_of(env: &Env, bundle: &[&WriterTerm]) -> BTreeSet<NodeId> {
     let members = env.view.members();
     let is_down = |id: &NodeId| {
         *id != env.me
             && !members.holds_claims(*id)
             && members.get(*id).is_some_and(|member| member.is_member())
     };
-    let standbys = group.iter().flat_map(|term| &term.copies | &term.in_sync);
-    standbys.chain(group.first().map(|term| term.writer)).filter(is_down).collect()
+    let standbys = bundle.iter().flat_map(|term| &term.copies | &term.in_sync);
+    standbys.chain(bundle.first().map(|term| term.writer)).filter(is_down).collect()
 }
 
 /// The labels that the engine would give the volume if a task created it: one of `owner`, or else one of a companion.
 fn mount_labels(view: &View, owner: &Service, volume: &str) -> Labels {
-    let ids = owner.groups.values().flat_map(|group| &group.services);
+    let ids = owner.bundles.values().flat_map(|bundle| &bundle.services);
     let services = [owner].into_iter().chain(ids.filter_map(|id| view.services().get(*id)));
     let mount = services
         .flat_map(|service| &service.task_template.container().mounts)

@@ -1,13 +1,13 @@
-//! Chooses the standby hosts of a replication group.
+//! Chooses the standby hosts of a bundle.
 //!
-//! A standby copy stays where it is, unless its host is paused, a host that suits the group's companions better is free, or
+//! A standby copy stays where it is, unless its host is paused, a host that suits the bundle's companions better is free, or
 //! a move needs the copy on its target. A new copy goes to another zone first, then to the host with the fewest standby copies, then by the slot's hash.
 //!
 //! An unreachable host keeps its copy for ten minutes, so that a reboot does not cause a large transfer, unless a drain has to move
-//! a Kubernetes pod. A small group waits only half a minute if an equally fit host is free. Only the writer knows the size, and the other
+//! a Kubernetes pod. A small bundle waits only half a minute if an equally fit host is free. Only the writer knows the size, and the other
 //! members follow its record. A replaced standby that returns does not get its role back, but keeps its data until another copy is in sync.
 //!
-//! A group that is [joining a bundle](crate::desired::bundle_label) prefers the bundle's standby, and has a further copy on the bundle's
+//! A bundle that is [joining another](crate::desired::bundle_label) prefers the anchor's standby, and has a further copy on the anchor's
 //! writer until it has moved there.
 //!
 //! If the copy on a drained host is damaged and no other host can take it, it is rebuilt on the drained host.
@@ -24,7 +24,7 @@ use shoal_model::io::answers::Availability;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
 
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
@@ -36,7 +36,7 @@ use crate::volumes::{Volumes, slot_of_term};
 
 /// How long a standby may be down before another member gets a full new copy.
 const STANDBY_DOWN_GRACE: Millis = Millis(600_000);
-/// The same for a small group. It outlasts a restart of shoal, and leaves half a minute for the verdict and the new copy.
+/// The same for a small bundle. It outlasts a restart of shoal, and leaves half a minute for the verdict and the new copy.
 const SMALL_STANDBY_DOWN_GRACE: Millis = Millis(30_000);
 /// Maximum number of members polled for a newer copy, in addition to the current standbys.
 const MAX_POLLED_MEMBERS: usize = 15;
@@ -44,15 +44,15 @@ const MAX_POLLED_MEMBERS: usize = 15;
 const DISK_FULL_RETRY: Millis = Millis(3_600_000);
 
 impl Volumes {
-    /// Whether this node holds the leases that tasks of `spec` need to write the group.
+    /// Whether this node holds the leases that tasks of `spec` need to write the bundle.
     pub(crate) fn is_leased(
         &self,
         view: &View,
-        group: &ReplicationGroup,
+        bundle: &Bundle,
         spec: &ServiceSpec,
         now: Now,
     ) -> bool {
-        group.volumes.iter().all(|volume| self.may_write(view, volume, spec, now.at))
+        bundle.volumes.iter().all(|volume| self.may_write(view, volume, spec, now.at))
     }
 
     /// Whether the host has recently had no space for a copy of the volume.
@@ -60,7 +60,7 @@ impl Volumes {
         self.full.get(&(volume.to_owned(), host)).is_some_and(|since| at < *since + DISK_FULL_RETRY)
     }
 
-    /// Records whether the group that begins with `volume` is small in this node's term `epoch`.
+    /// Records whether the bundle that begins with `volume` is small in this node's term `epoch`.
     pub(super) fn note_size(
         &mut self,
         env: &mut Env,
@@ -97,11 +97,11 @@ impl Volumes {
         self.full.retain(|_, since| now.at < *since + DISK_FULL_RETRY);
         let request = env.view.request_for_data(service.id, spec);
         let cluster = env.view.cluster();
-        let group = service.group_of(slot_id.slot);
+        let bundle = service.bundle_of(slot_id.slot);
         // An older member would take a part of a bundle over.
         let is_too_old = |id: NodeId| {
             let profile = env.view.members().profile(id);
-            group.is_some_and(|group| group.bundle.is_some())
+            bundle.is_some_and(|bundle| bundle.labelled.is_some())
                 && profile.is_some_and(|profile| !profile.supports(Feature::Bundles))
         };
         let open: BTreeSet<NodeId> = cluster
@@ -132,16 +132,17 @@ impl Volumes {
         let full: BTreeSet<NodeId> = full.map(|(_, id)| *id).collect();
         let order = |id: NodeId| race(service.id, index, id, weight_of(cluster, id));
         // Companions share the volume and have to follow it, so a standby host should suit them too.
-        let companions = group.map(|group| env.view.companion_requests(group)).unwrap_or_default();
+        let companions =
+            bundle.map(|bundle| env.view.companion_requests(bundle)).unwrap_or_default();
         let lacks_room = |id: NodeId| {
-            group.is_some_and(|group| group.has_partners() && !env.view.has_room_for(group, id))
+            bundle.is_some_and(|bundle| bundle.has_partners() && !env.view.has_room_for(bundle, id))
         };
         let closed = env.view.hosts_closed_to(service.id);
         let unsuited = |id: NodeId| {
             let count = companions.iter().filter(|request| !suits(cluster, request, id)).count();
             count + usize::from(lacks_room(id)) + usize::from(closed.contains(&id))
         };
-        let anchor = group.and_then(|group| group.anchor());
+        let anchor = bundle.and_then(|bundle| bundle.anchor());
         let anchor_writer = anchor.and_then(|anchor| anchor.writer).filter(|id| open.contains(id));
         let anchor_standbys = anchor.into_iter().flat_map(|anchor| &anchor.in_sync & &open);
         let anchor_standby =
@@ -197,7 +198,7 @@ pub(super) fn likely_former_standbys(
     others
 }
 
-/// For each host, the other groups that have a standby copy there: those written on this host, and all.
+/// For each host, the other bundles that have a standby copy there: those written on this host, and all.
 fn standbys_beside(env: &Env, slot_id: SlotId) -> BTreeMap<NodeId, (usize, usize)> {
     let mut counts: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
     for service in env.view.services().volume_users() {
@@ -249,7 +250,7 @@ struct StandbyCandidates<'t> {
     term: &'t WriterTerm,
 }
 
-/// `standbys` visits all groups, so it is called only if a new copy is needed.
+/// `standbys` visits all bundles, so it is called only if a new copy is needed.
 fn choose<O: Ord>(
     count: usize,
     candidates: &StandbyCandidates<'_>,
@@ -317,7 +318,7 @@ mod tests {
 
     use super::*;
 
-    /// The standby of a small group, which has been down for more than half a minute.
+    /// The standby of a small bundle, which has been down for more than half a minute.
     const OVERDUE: u128 = 6;
 
     fn cluster(zones: &[&str]) -> Cluster {
@@ -341,7 +342,7 @@ mod tests {
             in_sync: nodes(in_sync),
             gaps: BTreeMap::new(),
             known_epochs: BTreeSet::new(),
-            group: Vec::new(),
+            bundle: Vec::new(),
             joined: BTreeMap::new(),
             missing: false,
             removed: false,
@@ -385,7 +386,7 @@ mod tests {
                 };
                 let chosen = choose(count, &candidates, &cluster, standbys, |id| id);
                 let needs_copy = !chosen.is_subset(&term.copies) || !full.is_empty();
-                assert_eq!(has_counted, needs_copy, "only a new copy depends on other groups");
+                assert_eq!(has_counted, needs_copy, "only a new copy depends on other bundles");
                 chosen.into_iter().map(|id| id.0).collect()
             };
         let none = term(&[], &[]);

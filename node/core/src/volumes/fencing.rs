@@ -12,7 +12,7 @@ use membership::time::Instant;
 use shoal_model::io::{Effect, Notice};
 use shoal_model::spec::{Partition, ServiceSpec};
 
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::env::Env;
 use crate::tasks::Tasks;
 use crate::view::View;
@@ -77,8 +77,8 @@ pub(super) fn needs_lease(view: &View, volume: &str, spec: &ServiceSpec) -> bool
 }
 
 pub(super) fn is_unfenced_by_default(view: &View, volume: &str) -> bool {
-    let group = view.services().mounted_group(volume);
-    group.is_some_and(|group| group.is_unfenced_by_default())
+    let bundle = view.services().mounted_bundle(volume);
+    bundle.is_some_and(|bundle| bundle.is_unfenced_by_default())
 }
 
 impl Volumes {
@@ -91,17 +91,18 @@ impl Volumes {
         }
         self.stale = true;
         // `Unfence` comes and goes with every record, and concerns only the volumes that are still fenced.
-        let is_concerned = |group: &ReplicationGroup| {
-            group.has_default_partition
+        let is_concerned = |bundle: &Bundle| {
+            bundle.has_default_partition
                 && match goal {
-                    FencingGoal::Fence => group.partition != Partition::Fenced,
-                    FencingGoal::Unfence => group.partition == Partition::Fenced,
+                    FencingGoal::Fence => bundle.partition != Partition::Fenced,
+                    FencingGoal::Unfence => bundle.partition == Partition::Fenced,
                     FencingGoal::Keep | FencingGoal::NoFreezer => false,
                 }
         };
         let services = tasks.slots().keys().map(|slot_id| slot_id.service).filter(|id| {
             let service = env.view.services().get(*id);
-            service.is_some_and(|service| service.groups.values().any(|group| is_concerned(group)))
+            service
+                .is_some_and(|service| service.bundles.values().any(|bundle| is_concerned(bundle)))
         });
         env.agenda.mark_dirty(services);
         if [before, goal].contains(&FencingGoal::NoFreezer) {
@@ -115,10 +116,10 @@ impl Volumes {
 
     /// Whether this host asks for the lease of a volume that does not need one yet, in order to fence it.
     pub(super) fn is_about_to_fence(&self, env: &Env, volume: &str) -> bool {
-        let group = env.view.services().mounted_group(volume);
+        let bundle = env.view.services().mounted_bundle(volume);
         self.leases.goal == FencingGoal::Fence
-            && group.is_some_and(|group| {
-                group.is_unfenced_by_default() && group.copies > 0 && group.is_written_by(env.me)
+            && bundle.is_some_and(|bundle| {
+                bundle.is_unfenced_by_default() && bundle.copies > 0 && bundle.is_written_by(env.me)
             })
     }
 
@@ -131,14 +132,14 @@ impl Volumes {
         is_new: bool,
         at: Instant,
     ) -> Option<bool> {
-        let group = env.view.services().mounted_group(volume)?;
-        let is_fenced = group.partition == Partition::Fenced;
-        if !group.has_default_partition {
+        let bundle = env.view.services().mounted_bundle(volume)?;
+        let is_fenced = bundle.partition == Partition::Fenced;
+        if !bundle.has_default_partition {
             return Some(is_fenced);
         }
         let has_lease = |volume: &String| self.has_lease(&env.view, volume, at) == Some(true);
         Some(match self.leases.goal {
-            FencingGoal::Fence => is_fenced || group.volumes.iter().all(has_lease),
+            FencingGoal::Fence => is_fenced || bundle.volumes.iter().all(has_lease),
             FencingGoal::Unfence => false,
             FencingGoal::NoFreezer => is_fenced && !is_new,
             FencingGoal::Keep => is_fenced,

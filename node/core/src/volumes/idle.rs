@@ -18,7 +18,7 @@ use crate::tasks::Tasks;
 use crate::view::View;
 use crate::volumes::reports::draft_terms;
 use crate::volumes::takeover::slots_using;
-use crate::volumes::{VolumeReconciler, Volumes, may_expand_to, recorded_group};
+use crate::volumes::{VolumeReconciler, Volumes, may_expand_to, recorded_bundle};
 
 /// How long the member states must have been unchanged, so that the records of a returning member have arrived.
 const MIN_STABLE_TIME: Millis = Millis(5_000);
@@ -38,7 +38,7 @@ impl VolumeReconciler<'_> {
             return;
         }
         let written = self.volumes.written_volumes(view, self.tasks);
-        let held = groups_on(view, me).filter(|term| !written.contains(&term.volume));
+        let held = bundles_on(view, me).filter(|term| !written.contains(&term.volume));
         for term in Vec::from_iter(held) {
             let view = &self.env.view;
             // A standby that is unreachable but still a member may have become the writer.
@@ -72,9 +72,9 @@ impl VolumeReconciler<'_> {
     }
 
     fn record_sent_member_writes(&mut self, first: &WriterTerm, now: Now) {
-        let group = recorded_group(&self.env.view, &first.volume).into_iter();
+        let bundle = recorded_bundle(&self.env.view, &first.volume).into_iter();
         let terms = Vec::from_iter(
-            group.map(|term| WriterTerm { has_member_writes: false, ..term.clone() }),
+            bundle.map(|term| WriterTerm { has_member_writes: false, ..term.clone() }),
         );
         if self.is_term_current(&first.volume, now)
             && let Ok(records) = draft_terms(self.env, self.peers, self.store, &terms, now)
@@ -102,7 +102,7 @@ impl VolumeReconciler<'_> {
         if copies == first.copies || !self.is_term_current(&first.volume, now) {
             return;
         }
-        let terms = Vec::from_iter(recorded_group(view, &first.volume).into_iter().map(|term| {
+        let terms = Vec::from_iter(recorded_bundle(view, &first.volume).into_iter().map(|term| {
             WriterTerm { in_sync: &first.in_sync & &copies, copies: copies.clone(), ..term.clone() }
         }));
         if let Ok(records) = draft_terms(self.env, self.peers, self.store, &terms, now) {
@@ -130,7 +130,7 @@ impl Volumes {
             self.missing.get(&term.volume) != Some(&term.epoch)
                 && !has_safe_holder(view, term, holders)
         };
-        groups_on(view, env.me).find(is_needed).map(|term| term.volume)
+        bundles_on(view, env.me).find(is_needed).map(|term| term.volume)
     }
 }
 
@@ -140,9 +140,9 @@ fn belongs_to_member(view: &View, term: &WriterTerm) -> bool {
         || term.has_member_writes && slots_using(view, &term.volume).next().is_none()
 }
 
-/// The groups whose data the cluster would lose with this host.
+/// The bundles whose data the cluster would lose with this host.
 pub(crate) fn last_copies_on(view: &View, host: NodeId) -> impl Iterator<Item = WriterTerm> {
-    groups_on(view, host)
+    bundles_on(view, host)
         .filter(move |term| !has_safe_holder(view, term, other_holders(term, host)))
 }
 
@@ -179,13 +179,14 @@ pub(crate) fn is_idle(view: &View, volume: &str) -> bool {
     })
 }
 
-/// The first term of each group that the host has data of, with the standbys that are in sync for the whole group.
-fn groups_on(view: &View, host: NodeId) -> impl Iterator<Item = WriterTerm> {
+/// The first term of each bundle that the host has data of, with the standbys that are in sync for the whole bundle.
+fn bundles_on(view: &View, host: NodeId) -> impl Iterator<Item = WriterTerm> {
     let terms = view.writer_terms();
     terms.iter().filter(move |term| term.has_data_on(host)).filter_map(|term| {
-        let group = terms.group_of(term);
-        let is_first = group.first()?.volume == term.volume;
-        is_first.then(|| WriterTerm { in_sync: WriterTerm::in_sync_for_all(group), ..term.clone() })
+        let bundle = terms.bundle_of(term);
+        let is_first = bundle.first()?.volume == term.volume;
+        is_first
+            .then(|| WriterTerm { in_sync: WriterTerm::in_sync_for_all(bundle), ..term.clone() })
     })
 }
 

@@ -1,30 +1,30 @@
-//! Lets a new volume join a replicated group without taking its standbys out of sync.
+//! Lets a new volume join a replicated bundle without taking its standbys out of sync.
 //!
-//! A standby needs a while to make its first copy of the larger group. If the new volume was empty, its earlier copies of the other
-//! volumes still describe a state of the whole group, and can take over. So the group waits for the new volume's first term, which
+//! A standby needs a while to make its first copy of the larger bundle. If the new volume was empty, its earlier copies of the other
+//! volumes still describe a state of the whole bundle, and can take over. So the bundle waits for the new volume's first term, which
 //! says whether it was empty, and both are recorded together.
 
 use crate::desired::writer_terms::WriterTerm;
 use crate::view::View;
 
-/// Makes `volumes` the term's group. While the term has a standby in sync, the volumes that have no term yet stay out.
-pub(super) fn regroup(view: &View, term: &mut WriterTerm, volumes: &[String]) {
+/// Makes `volumes` the term's bundle. While the term has a standby in sync, the volumes that have no term yet stay out.
+pub(super) fn rebundle(view: &View, term: &mut WriterTerm, volumes: &[String]) {
     if term.in_sync.is_empty() {
-        return term.set_group(volumes);
+        return term.set_bundle(volumes);
     }
-    let mut group = Vec::new();
+    let mut bundle = Vec::new();
     for volume in volumes {
         let other = view.writer_terms().get(volume);
-        if other.is_some() || *volume == term.volume || term.group.contains(volume) {
-            group.push(volume.clone());
+        if other.is_some() || *volume == term.volume || term.bundle.contains(volume) {
+            bundle.push(volume.clone());
         }
         // Its first term has begun before this one, as when a service restarts with another mount.
-        if !term.group.contains(volume) && other.is_some_and(|other| is_unused_joiner(other, term))
+        if !term.bundle.contains(volume) && other.is_some_and(|other| is_unused_joiner(other, term))
         {
             term.joined_empty.insert(volume.clone());
         }
     }
-    term.set_group(&group);
+    term.set_bundle(&bundle);
 }
 
 /// Whether `other` is the term of an empty volume that waits for `term` to begin on the same host.
@@ -33,7 +33,7 @@ fn is_unused_joiner(other: &WriterTerm, term: &WriterTerm) -> bool {
         && (other.writer, other.epoch) == (term.writer, term.epoch)
 }
 
-/// Adds the first term of a volume to the group `volumes`, if that has a standby in sync. Returns the changed terms of the other volumes.
+/// Adds the first term of a volume to the bundle `volumes`, if that has a standby in sync. Returns the changed terms of the other volumes.
 pub(super) fn admit(
     view: &View,
     new: &mut WriterTerm,
@@ -47,10 +47,10 @@ pub(super) fn admit(
     if in_sync.is_empty() || recorded.iter().any(|term| term.writer != new.writer) {
         return Vec::new();
     }
-    let mut group =
+    let mut bundle =
         Vec::from_iter(recorded.iter().map(|term| term.volume.clone()).chain([new.volume.clone()]));
-    group.sort();
-    new.set_group(&group);
+    bundle.sort();
+    new.set_bundle(&bundle);
     if is_empty {
         new.joined_empty = recorded.iter().flat_map(|term| &term.joined_empty).cloned().collect();
         new.joined_empty.insert(new.volume.clone());
@@ -59,7 +59,7 @@ pub(super) fn admit(
     let partners = recorded.into_iter().filter(|term| term.epoch == new.epoch);
     let join = |term: &WriterTerm| {
         let mut term = WriterTerm { joined_empty: new.joined_empty.clone(), ..term.clone() };
-        term.set_group(&group);
+        term.set_bundle(&bundle);
         term
     };
     partners.map(join).collect()

@@ -416,7 +416,7 @@ impl VolumeReconciler<'_> {
             if term.is_some_and(|term| term.writer == self.env.me && term.fenced != Some(true))
                 && self.volumes.has_lease(view, volume, at) == Some(true)
                 && let Some(owner) =
-                    view.services().mounted_group(volume).and_then(|group| group.owner)
+                    view.services().mounted_bundle(volume).and_then(|bundle| bundle.owner)
             {
                 self.env.agenda.at(owner.service, at + RECORDING_DELAY);
             }

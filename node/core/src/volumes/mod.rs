@@ -37,7 +37,7 @@ use shoal_model::reason::{Obstacle, Reason, Stop, Wait};
 use shoal_model::slot::{Epoch, SlotId};
 use shoal_model::spec::{Partition, ServiceSpec};
 
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::{HistoryGap, WriterTerm};
 use crate::env::Env;
@@ -86,21 +86,21 @@ pub(crate) struct Volumes {
     lost: BTreeMap<String, ReportedLoss>,
     /// When this node last overwrote another writer's record.
     asserted: BTreeMap<String, Instant>,
-    /// By the group's first volume.
+    /// By the bundle's first volume.
     takeovers: BTreeMap<String, takeover::PendingTakeover>,
     moves: BTreeMap<SlotId, PlannedMove>,
     /// The volumes of this node's slots, for the time after their service is removed.
     mounted: BTreeMap<SlotId, Vec<String>>,
-    /// By the group's first volume: the standbys that have the final round.
+    /// By the bundle's first volume: the standbys that have the final round.
     flushed: BTreeMap<String, BTreeSet<NodeId>>,
-    /// The number of the latest recheck, and the first volumes of the groups that have not completed it.
+    /// The number of the latest recheck, and the first volumes of the bundles that have not completed it.
     last_recheck: u64,
     rechecking: BTreeSet<String>,
-    /// By the group's first volume: the term whose data this host has lost.
+    /// By the bundle's first volume: the term whose data this host has lost.
     missing: BTreeMap<String, u64>,
     /// Members that had no space for a copy of a volume written here, and when they reported it.
     full: BTreeMap<(String, NodeId), Instant>,
-    /// By the group's first volume: the term of this node in which it is known to be small.
+    /// By the bundle's first volume: the term of this node in which it is known to be small.
     small: BTreeMap<String, u64>,
     leases: LeaseState,
     /// This process is a clone of the member, whose original may still be writing the member's volumes.
@@ -130,7 +130,7 @@ enum WriterStage {
 /// A move that waits for the standby copies to be verified.
 #[derive(Debug)]
 struct PlannedMove {
-    /// The group's first volume.
+    /// The bundle's first volume.
     volume: String,
     since: Instant,
     requested_at: Instant,
@@ -224,12 +224,12 @@ impl Volumes {
         let own = tasks.slots().get(&slot_id).filter(|own| own.is_taken());
         let service = env.view.services().get(slot_id.service);
         let volumes = service.map(|service| service.volumes_of(slot_id.slot)).unwrap_or_default();
-        let group =
-            volumes.first().map(|volume| recorded_group(&env.view, volume)).unwrap_or_default();
+        let bundle =
+            volumes.first().map(|volume| recorded_bundle(&env.view, volume)).unwrap_or_default();
         let writes =
             |term: &&WriterTerm| term.writer == env.me && own.is_some() && !term.in_sync.is_empty();
         // There is nothing to verify unless this host writes the volumes and has a standby in sync.
-        let Some(first) = group.first().copied().filter(writes) else { return true };
+        let Some(first) = bundle.first().copied().filter(writes) else { return true };
         let (volume, at) = (first.volume.clone(), now.at);
         let new =
             PlannedMove { volume: volume.clone(), since: at, requested_at: at, verified: false };
@@ -246,7 +246,7 @@ impl Volumes {
         tasks: &Tasks,
         volume: &str,
     ) -> BTreeSet<NodeId> {
-        let first = names(&recorded_group(view, volume)).into_iter().next();
+        let first = names(&recorded_bundle(view, volume)).into_iter().next();
         let flushed = first.and_then(|first| self.flushed.get(&first));
         flushed
             .filter(|_| !self.written_volumes(view, tasks).contains(volume))
@@ -256,7 +256,7 @@ impl Volumes {
 
     /// Whether this host has found that it lacks the data of its term, and so has no changes to send.
     pub(crate) fn is_missing(&self, term: &WriterTerm) -> bool {
-        let mut volumes = term.group.iter().chain([&term.volume]);
+        let mut volumes = term.bundle.iter().chain([&term.volume]);
         volumes.any(|volume| self.missing.get(volume) == Some(&term.epoch))
     }
 
@@ -274,8 +274,8 @@ impl Volumes {
     /// Lists the replicated volumes.
     pub(crate) fn replicated_volumes(&self, view: &View) -> Vec<WriterTermInfo> {
         let is_restoring = |term: &WriterTerm| {
-            let mut group = term.group.iter().chain([&term.volume]);
-            group.any(|volume| self.takeovers.contains_key(volume))
+            let mut bundle = term.bundle.iter().chain([&term.volume]);
+            bundle.any(|volume| self.takeovers.contains_key(volume))
         };
         let is_up = |id: &NodeId| view.members().holds_claims(*id);
         // The record keeps a removed standby until another copy is in sync.
@@ -294,14 +294,14 @@ impl Volumes {
             usable: term.in_sync.iter().copied().filter(is_up).collect(),
             desired_copies: view
                 .services()
-                .mounted_group(&term.volume)
-                .filter(|group| !awaits_first_start(view, group))
-                .map_or(0, |group| group.copies),
+                .mounted_bundle(&term.volume)
+                .filter(|bundle| !awaits_first_start(view, bundle))
+                .map_or(0, |bundle| bundle.copies),
             awaits_second_host: false,
             policy: view
                 .services()
-                .mounted_group(&term.volume)
-                .map(|group| group.policy)
+                .mounted_bundle(&term.volume)
+                .map(|bundle| bundle.policy)
                 .unwrap_or_default(),
             volume: term.volume.clone(),
         };
@@ -311,18 +311,18 @@ impl Volumes {
     }
 }
 
-/// Whether the group belongs to a StatefulSet's pod that waits for its turn. Its standbys are chosen when it starts.
-fn awaits_first_start(view: &View, group: &ReplicationGroup) -> bool {
-    let Some(owner) = group.owner else { return false };
+/// Whether the bundle belongs to a StatefulSet's pod that waits for its turn. Its standbys are chosen when it starts.
+fn awaits_first_start(view: &View, bundle: &Bundle) -> bool {
+    let Some(owner) = bundle.owner else { return false };
     let mut errors =
         view.claims().on(owner).iter().filter_map(|(_, claim)| claim.task.error.as_ref());
     view.services().active_spec(owner.service).is_some_and(ServiceSpec::is_stateful_set)
-        && group.terms.iter().all(|term| term.copies.is_empty())
+        && bundle.terms.iter().all(|term| term.copies.is_empty())
         && errors.any(|error| matches!(error, Reason::Waiting(Wait::Predecessor { .. })))
 }
 
-fn names(group: &[&WriterTerm]) -> Vec<String> {
-    group.iter().map(|term| term.volume.clone()).collect()
+fn names(bundle: &[&WriterTerm]) -> Vec<String> {
+    bundle.iter().map(|term| term.volume.clone()).collect()
 }
 
 /// Whether a mount's source, which may be a template, can expand to the volume's name.
@@ -341,7 +341,7 @@ fn may_mount(run: &TaskRun, volume: &str) -> bool {
 /// together with it. Such a volume follows the task into a new term without a promotion.
 fn is_written_with(env: &Env, run: &TaskRun, volume: &str) -> bool {
     let is_mounted = |term: &&WriterTerm| term.writer == env.me && may_mount(run, &term.volume);
-    may_mount(run, volume) || recorded_group(&env.view, volume).iter().any(is_mounted)
+    may_mount(run, volume) || recorded_bundle(&env.view, volume).iter().any(is_mounted)
 }
 
 /// The volume state with the lower components that recording a writer term needs.
@@ -484,14 +484,14 @@ impl VolumeReconciler<'_> {
         let Some(own) = self.tasks.slots().get(&slot_id) else { return };
         let (epoch, Some(run)) = (own.epoch.0, own.run.as_ref()) else { return };
         // The volumes' records as they are, and as they should be.
-        let (mut before, mut group) = (Vec::new(), Vec::new());
+        let (mut before, mut bundle) = (Vec::new(), Vec::new());
         // Whether a volume's record is missing, or names another term than this one.
         let mut asserts = false;
         for volume in volumes {
             let record = self.env.view.writer_terms().get(volume);
             let is_mine =
                 record.is_some_and(|term| (term.writer, term.epoch) == (self.env.me, epoch));
-            // Any other volume joins the group by a promotion.
+            // Any other volume joins the bundle by a promotion.
             if !is_mine && !is_written_with(self.env, run, volume) {
                 continue;
             }
@@ -499,15 +499,15 @@ impl VolumeReconciler<'_> {
             if !is_mine && let Some(replaced) = record {
                 note_replaced_term(&mut term, replaced, self.env.me);
             }
-            joins::regroup(&self.env.view, &mut term, volumes);
+            joins::rebundle(&self.env.view, &mut term, volumes);
             asserts |= !is_mine;
             // A term that only a partner's record has would be lost when that volume is removed.
             before.extend(self.env.view.writer_terms().get_stored(volume).cloned());
-            group.push(term);
+            bundle.push(term);
         }
-        let Some(mut first) = group.first().cloned() else { return };
+        let Some(mut first) = bundle.first().cloned() else { return };
         // A partitioned host cannot know whether another host has started writing.
-        let leased = group
+        let leased = bundle
             .iter()
             .all(|term| self.volumes.may_write(&self.env.view, &term.volume, spec, now.at));
         // The other writer asserts its term too, until each has received the other's claim.
@@ -518,21 +518,21 @@ impl VolumeReconciler<'_> {
             return;
         }
         // The volumes fail over together, so a standby counts as in sync only if it is so for all of them.
-        first.in_sync = WriterTerm::in_sync_for_all(&group);
+        first.in_sync = WriterTerm::in_sync_for_all(&bundle);
         let copies = self.standbys_for(slot_id, service, &first, now);
-        for term in &mut group {
+        for term in &mut bundle {
             (term.in_sync, term.copies) = (&first.in_sync & &copies, copies.clone());
             term.absent = absent_hosts::find(self.env, &term.volume, now.at);
             term.fenced = self.volumes.fencing_to_record(self.env, &term.volume, false, now.at);
         }
-        if group == before {
+        if bundle == before {
             return;
         }
         if asserts {
             self.volumes.asserted.insert(first.volume, now.at);
         }
-        let continues = asserts && group.iter().any(|term| term.promoted_epoch.is_some());
-        match draft_terms(self.env, self.peers, self.store, &group, now) {
+        let continues = asserts && bundle.iter().any(|term| term.promoted_epoch.is_some());
+        match draft_terms(self.env, self.peers, self.store, &bundle, now) {
             Ok(records) if continues => self.store.push_term(records),
             Ok(records) => self.store.push_own(records),
             Err(error) => {
@@ -562,12 +562,12 @@ fn holds_best_claim(env: &Env, slot_id: SlotId) -> bool {
 }
 
 /// The records of the volumes that are replicated together with this one; empty if it has no record.
-fn recorded_group<'a>(view: &'a View, volume: &str) -> Vec<&'a WriterTerm> {
+fn recorded_bundle<'a>(view: &'a View, volume: &str) -> Vec<&'a WriterTerm> {
     let terms = view.writer_terms();
-    terms.get(volume).map(|term| terms.group_of(term)).unwrap_or_default()
+    terms.get(volume).map(|term| terms.bundle_of(term)).unwrap_or_default()
 }
 
-/// This node's slots whose replication group has the volume.
+/// This node's slots whose bundle has the volume.
 fn own_slots_using<'a>(
     view: &'a View,
     tasks: &'a Tasks,

@@ -33,19 +33,25 @@ impl Volumes {
     /// Forgets the terms that have ended, or that this node may not restore.
     pub(super) fn forget_ended_terms(&mut self, env: &Env, tasks: &Tasks) {
         let mut terms = std::mem::take(&mut self.written_terms);
-        terms.retain(|slot_id, group| self.is_in_force(env, tasks, *slot_id, group));
+        terms.retain(|slot_id, bundle| self.is_in_force(env, tasks, *slot_id, bundle));
         self.written_terms = terms;
     }
 
     /// Whether the slot is still claimed under the epoch of these terms, and each is recorded or may be restored.
-    fn is_in_force(&self, env: &Env, tasks: &Tasks, slot_id: SlotId, group: &[WriterTerm]) -> bool {
+    fn is_in_force(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
+        slot_id: SlotId,
+        bundle: &[WriterTerm],
+    ) -> bool {
         let epoch = tasks.slots().get(&slot_id).map(|own| own.epoch.0);
         let is_restorable = |term: &WriterTerm| {
             is_overwritten(&env.view, term)
                 && holds_best_claim(env, slot_id)
                 && self.has_lease(&env.view, &term.volume, env.handled) != Some(false)
         };
-        group.iter().all(|term| {
+        bundle.iter().all(|term| {
             epoch == Some(term.epoch) && (is_recorded(&env.view, term) || is_restorable(term))
         })
     }
@@ -75,16 +81,16 @@ impl VolumeReconciler<'_> {
                 .filter(|recorded| (recorded.writer, recorded.epoch) == (self.env.me, epoch))
                 .cloned()
         };
-        if let Some(group) = volumes.iter().map(own_term).collect() {
-            self.volumes.written_terms.insert(slot_id, group);
+        if let Some(bundle) = volumes.iter().map(own_term).collect() {
+            self.volumes.written_terms.insert(slot_id, bundle);
         }
     }
 
     /// Writes the records of the slot's last term again, if those of the previous writer have replaced them.
     pub(super) fn restore_overwritten_term(&mut self, slot_id: SlotId, now: Now) {
-        let Some(group) = self.volumes.written_terms.get(&slot_id) else { return };
-        if group.iter().all(|term| is_recorded(&self.env.view, term))
-            || !self.volumes.is_in_force(self.env, self.tasks, slot_id, group)
+        let Some(bundle) = self.volumes.written_terms.get(&slot_id) else { return };
+        if bundle.iter().all(|term| is_recorded(&self.env.view, term))
+            || !self.volumes.is_in_force(self.env, self.tasks, slot_id, bundle)
         {
             return;
         }
@@ -92,10 +98,10 @@ impl VolumeReconciler<'_> {
         if self.store.busy() {
             return;
         }
-        let mut group = group.clone();
+        let mut bundle = bundle.clone();
         // The standbys may have followed the previous writer in the meantime.
-        group.iter_mut().for_each(|term| term.in_sync.clear());
-        if let Ok(records) = draft_terms(self.env, self.peers, self.store, &group, now) {
+        bundle.iter_mut().for_each(|term| term.in_sync.clear());
+        if let Ok(records) = draft_terms(self.env, self.peers, self.store, &bundle, now) {
             self.store.push_own(records);
         }
     }

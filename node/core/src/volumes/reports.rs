@@ -25,7 +25,7 @@ use crate::tasks::own_slot::TaskRun;
 use crate::volumes::lost_writes::LostWrites;
 use crate::volumes::takeover::lacks_majority_for;
 use crate::volumes::{
-    ConfirmedTerm, VolumeReconciler, Volumes, own_slots_using, recorded_group, slot_of_term,
+    ConfirmedTerm, VolumeReconciler, Volumes, own_slots_using, recorded_bundle, slot_of_term,
 };
 
 /// What this node has said about the failover with which it became a volume's writer.
@@ -154,7 +154,7 @@ impl VolumeReconciler<'_> {
             VolumeReport::Missing { volume, epoch } => {
                 let users = self.env.view.services().volume_users();
                 let users = users
-                    .filter(|service| service.groups.contains_key(&volume))
+                    .filter(|service| service.bundles.contains_key(&volume))
                     .map(|service| service.id);
                 self.env.agenda.mark_dirty(users);
                 self.volumes.missing.insert(volume, epoch);
@@ -181,7 +181,7 @@ impl VolumeReconciler<'_> {
         Ok((records, done()))
     }
 
-    /// Drafts a change of this node's term `epoch`, for all volumes of the group.
+    /// Drafts a change of this node's term `epoch`, for all volumes of the bundle.
     fn update_term(
         &mut self,
         volume: &str,
@@ -194,10 +194,10 @@ impl VolumeReconciler<'_> {
                 "another host may have become the writer of volume {volume}"
             )));
         }
-        let mut group = recorded_group(&self.env.view, volume);
-        group.retain(|term| term.writer == self.env.me && term.epoch == epoch);
-        let group = Vec::from_iter(group.into_iter().map(update));
-        draft_terms(self.env, self.peers, self.store, &group, now)
+        let mut bundle = recorded_bundle(&self.env.view, volume);
+        bundle.retain(|term| term.writer == self.env.me && term.epoch == epoch);
+        let bundle = Vec::from_iter(bundle.into_iter().map(update));
+        draft_terms(self.env, self.peers, self.store, &bundle, now)
     }
 
     /// Records and announces a conflict copy on this host, unless it has a record already. The reply tells whether an operator
@@ -243,7 +243,7 @@ impl VolumeReconciler<'_> {
         now: Now,
     ) -> Outcome {
         let first = volumes.first().cloned().unwrap_or_default();
-        let recorded = recorded_group(&self.env.view, &first);
+        let recorded = recorded_bundle(&self.env.view, &first);
         // The promotion was requested either by a takeover or by a slot's task, and that must still be waiting for it.
         let pending = self.volumes.takeovers.get(&first).filter(|pending| pending.epoch == epoch);
         let operator_takeover = pending.and_then(|pending| pending.takeover.clone());
@@ -253,7 +253,7 @@ impl VolumeReconciler<'_> {
         let slot_id = slot_id.filter(|slot_id| {
             task.is_some() && self.tasks.run(*slot_id).map(|run| run.id()) == task
         });
-        // The promotion has chosen its data by the records of that time, so they must still have that epoch and group.
+        // The promotion has chosen its data by the records of that time, so they must still have that epoch and bundle.
         let unchanged = recorded.first().map_or(0, |term| term.epoch) == after
             && (recorded.is_empty() || names(&recorded) == volumes);
         if !unchanged || slot_id.is_none() && pending.is_none() {
@@ -264,21 +264,21 @@ impl VolumeReconciler<'_> {
         let service = slot_id.and_then(|slot_id| {
             Some((self.env.view.services().get(slot_id.service)?, slot_id.slot))
         });
-        // Volumes of the recorded group that the slot no longer uses are split off into a group of their own.
+        // Volumes of the recorded bundle that the slot no longer uses are split off into a bundle of their own.
         let used =
             service.map_or_else(|| volumes.to_vec(), |(service, slot)| service.volumes_of(slot));
         let unused: Vec<String> =
             volumes.iter().filter(|volume| !used.contains(volume)).cloned().collect();
         // An operator has chosen this data, and a former writer that restarts without a majority must not displace it.
-        let group = self.env.view.services().mounted_group(&first);
-        let leaves_unfenced_writer = group.is_some_and(|group| group.policy.is_unfenced)
+        let bundle = self.env.view.services().mounted_bundle(&first);
+        let leaves_unfenced_writer = bundle.is_some_and(|bundle| bundle.policy.is_unfenced)
             && recorded.iter().any(|term| term.writer != self.env.me);
         let is_new_generation = operator_takeover.is_some()
             && (leaves_unfenced_writer
                 || self.env.view.services().member_group_with(&first).is_some());
-        // The record itself may make the group `available`, and a repeated promotion still needs the majority.
+        // The record itself may make the bundle `available`, and a repeated promotion still needs the majority.
         let on_majority = task.is_some()
-            && (group.is_some_and(|group| group.partition != Partition::Available)
+            && (bundle.is_some_and(|bundle| bundle.partition != Partition::Available)
                 || self.volumes.awaits_majority.contains(&first));
         let is_restore = matches!(operator_takeover, Some(Takeover::Restore { .. }));
         let term = |volume: &String| {
@@ -291,13 +291,13 @@ impl VolumeReconciler<'_> {
             if origin.replaced {
                 term.earlier_failover = None;
             }
-            joins::regroup(
+            joins::rebundle(
                 &self.env.view,
                 &mut term,
                 if used.contains(volume) { &used } else { &unused },
             );
-            // The record of a volume that was left behind still lists its former group.
-            let separate = term.group.iter().filter(|volume| !volumes.contains(volume));
+            // The record of a volume that was left behind still lists its former bundle.
+            let separate = term.bundle.iter().filter(|volume| !volumes.contains(volume));
             term.joined.extend(separate.map(|volume| (volume.clone(), epoch)));
             term
         };
@@ -332,8 +332,8 @@ impl VolumeReconciler<'_> {
         Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task, on_majority }))
     }
 
-    /// Warns if the new `terms` of a group lack writes of the previous writer, or withdraws the warning if the data was
-    /// replaced. `first` is the group's first volume.
+    /// Warns if the new `terms` of a bundle lack writes of the previous writer, or withdraws the warning if the data was
+    /// replaced. `first` is the bundle's first volume.
     fn report_loss(
         &mut self,
         first: String,
@@ -359,7 +359,7 @@ impl VolumeReconciler<'_> {
             self.env.warn(warning.clone());
             self.volumes.lost.insert(first, ReportedLoss { epoch, task: None, remark, warning });
         } else if origin.replaced
-            // The other volumes of a group still lack the writes.
+            // The other volumes of a bundle still lack the writes.
             && terms.len() == 1
             && let Some(loss) = self.volumes.lost.remove(&first)
         {

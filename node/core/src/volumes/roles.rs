@@ -1,4 +1,4 @@
-//! Derives this host's role for each replication group.
+//! Derives this host's role for each bundle.
 //!
 //! This visits every volume of the cluster. Lease renewals and most task events change none of its inputs, so those are
 //! collected in a value that can be compared with the previous one.
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use shoal_model::io::volumes::{
-    GroupVolume, History, PromotionRequest, VolumeAssignment, VolumeAssignments, VolumeRole,
+    BundleVolume, History, PromotionRequest, VolumeAssignment, VolumeAssignments, VolumeRole,
 };
 use shoal_model::spec::volume_policy::VolumePolicy;
 
@@ -22,8 +22,8 @@ use crate::desired::writer_terms::{WriterTerm, WriterTerms};
 pub(super) struct RoleInputs {
     /// See [`WriterTerms::version`].
     pub terms_version: u64,
-    /// See [`Services::groups_version`].
-    pub groups_version: u64,
+    /// See [`Services::bundles_version`].
+    pub bundles_version: u64,
     pub me: NodeId,
     pub is_clone: bool,
     pub live_members: BTreeSet<NodeId>,
@@ -31,13 +31,13 @@ pub(super) struct RoleInputs {
     pub older_members: BTreeSet<NodeId>,
     /// The volumes whose data must not be replaced.
     pub written: BTreeSet<String>,
-    /// The first volumes of the groups that prepare a move.
+    /// The first volumes of the bundles that prepare a move.
     pub moving: BTreeSet<String>,
-    /// By the group's first volume: the number of the recheck that it has yet to complete.
+    /// By the bundle's first volume: the number of the recheck that it has yet to complete.
     pub rechecks: BTreeMap<String, u64>,
-    /// By the group's first volume.
+    /// By the bundle's first volume.
     pub promotions: BTreeMap<String, PromotionRequest>,
-    /// By the group's first volume. See [`VolumeAssignment::suspects`].
+    /// By the bundle's first volume. See [`VolumeAssignment::suspects`].
     pub suspects: BTreeMap<String, BTreeSet<NodeId>>,
 }
 
@@ -53,9 +53,9 @@ impl RoleInputs {
                 assignments.insert(term.volume.clone(), self.removed_assignment(term));
                 continue;
             }
-            let group = terms.group_of(term);
-            if group.first().is_some_and(|first| first.volume == term.volume) {
-                assignments.insert(term.volume.clone(), self.recorded_assignment(&group));
+            let bundle = terms.bundle_of(term);
+            if bundle.first().is_some_and(|first| first.volume == term.volume) {
+                assignments.insert(term.volume.clone(), self.recorded_assignment(&bundle));
             }
         }
         for (volume, promotion) in &self.promotions {
@@ -92,10 +92,10 @@ impl RoleInputs {
         assignment
     }
 
-    /// `group` is not empty, and its records agree on the writer and the term.
-    fn recorded_assignment(&self, group: &[&WriterTerm]) -> VolumeAssignment {
-        let (first, in_sync) = (group[0], WriterTerm::in_sync_for_all(group.iter().copied()));
-        let running = group.iter().any(|term| self.written.contains(&term.volume));
+    /// `bundle` is not empty, and its records agree on the writer and the term.
+    fn recorded_assignment(&self, bundle: &[&WriterTerm]) -> VolumeAssignment {
+        let (first, in_sync) = (bundle[0], WriterTerm::in_sync_for_all(bundle.iter().copied()));
+        let running = bundle.iter().any(|term| self.written.contains(&term.volume));
         let copied =
             first.joined_empty.is_empty() && in_sync.iter().any(|member| *member != first.writer);
         let role = if first.writer == self.me && self.is_clone && !running {
@@ -117,12 +117,12 @@ impl RoleInputs {
             let has_standby = first.copies.is_empty() || in_sync.iter().any(is_live);
             VolumeRole::Idle { redundant: is_live(&first.writer) && !first.missing && has_standby }
         };
-        let member = |term: &&WriterTerm| GroupVolume {
+        let member = |term: &&WriterTerm| BundleVolume {
             name: term.volume.clone(),
             history: term.history(),
             size: None,
         };
-        let volumes = group.iter().map(member).collect();
+        let volumes = bundle.iter().map(member).collect();
         VolumeAssignment {
             volumes,
             epoch: first.epoch,
@@ -136,9 +136,9 @@ impl RoleInputs {
     fn add_settings(&self, services: &Services, assignment: &mut VolumeAssignment) {
         let mut policy = None;
         for volume in &mut assignment.volumes {
-            if let Some(group) = services.mounted_group(&volume.name) {
-                policy.get_or_insert(group.policy);
-                volume.size = group.sizes.get(&volume.name).copied();
+            if let Some(bundle) = services.mounted_bundle(&volume.name) {
+                policy.get_or_insert(bundle.policy);
+                volume.size = bundle.sizes.get(&volume.name).copied();
             }
         }
         assignment.policy = policy.unwrap_or_default();
@@ -148,7 +148,7 @@ impl RoleInputs {
 
 fn new_assignment(volume: &str, role: VolumeRole) -> VolumeAssignment {
     let volumes =
-        vec![GroupVolume { name: volume.to_owned(), history: History::default(), size: None }];
+        vec![BundleVolume { name: volume.to_owned(), history: History::default(), size: None }];
     VolumeAssignment {
         volumes,
         epoch: 0,

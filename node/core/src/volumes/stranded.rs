@@ -29,8 +29,8 @@ impl VolumeReconciler<'_> {
         let Some(occupancy) = self.env.view.occupancy(service.id) else { return };
         for open in Vec::from_iter(occupancy.open()) {
             let slot = Slot::Index(open.index);
-            let group = service.group_of(slot).filter(|_| !service.is_companion_slot(slot));
-            let before = group.map(|group| group.terms.clone()).unwrap_or_default();
+            let bundle = service.bundle_of(slot).filter(|_| !service.is_companion_slot(slot));
+            let before = bundle.map(|bundle| bundle.terms.clone()).unwrap_or_default();
             let Some(mut first) = before.first().cloned() else { continue };
             first.in_sync = WriterTerm::in_sync_for_all(&before);
             if is_rescuer(&self.env.view, self.env.me, service, spec, &first) {

@@ -14,7 +14,7 @@ use crate::tasks::Tasks;
 use crate::view::View;
 use crate::volumes::assignments::promotion_params;
 use crate::volumes::fencing::needs_lease;
-use crate::volumes::{VolumeReconciler, Volumes, recorded_group};
+use crate::volumes::{VolumeReconciler, Volumes, recorded_bundle};
 
 /// A takeover whose data is not in place yet. It is lost with the process, and then has changed nothing in the records.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl Volumes {
     pub(super) fn takeovers(&self, env: &Env) -> impl Iterator<Item = (String, PromotionRequest)> {
         self.takeovers.iter().map(|(volume, pending)| {
             let promotion =
-                promotion_params(env, &recorded_group(&env.view, volume), None, pending.epoch);
+                promotion_params(env, &recorded_bundle(&env.view, volume), None, pending.epoch);
             (volume.clone(), PromotionRequest { takeover: pending.takeover.clone(), ..promotion })
         })
     }
@@ -84,26 +84,26 @@ impl VolumeReconciler<'_> {
         if let Some(partial) = from.as_deref().filter(|from| is_partial_copy(from)) {
             return Err(conflict(refuse_partial_copy(partial)));
         }
-        let group = recorded_group(&self.env.view, name);
-        if group.is_empty() && from.is_none() && slots_using(&self.env.view, name).next().is_none()
+        let bundle = recorded_bundle(&self.env.view, name);
+        if bundle.is_empty() && from.is_none() && slots_using(&self.env.view, name).next().is_none()
         {
             let text = format!("get {name}: no such replicated volume");
             return Err(not_found(text));
         }
         let obstacle = self.volumes.takeover_obstacle(self.env, self.tasks, name);
         if let Some(obstacle) =
-            obstacle.or_else(|| group_obstacle(&self.env.view, name, from.is_some()))
+            obstacle.or_else(|| bundle_obstacle(&self.env.view, name, from.is_some()))
         {
             return Err(conflict(format!("{obstacle}. Nothing was changed")));
         }
-        let first = names(&group).into_iter().next().unwrap_or_else(|| name.to_owned());
+        let first = names(&bundle).into_iter().next().unwrap_or_else(|| name.to_owned());
         let restoring =
             |pending: &PendingTakeover| matches!(pending.takeover, Some(Takeover::Restore { .. }));
         if self.volumes.takeovers.get(&first).is_some_and(restoring) {
             let text = format!("volume {name} is being restored already. Nothing was changed");
             return Err(conflict(text));
         }
-        let after = group.first().map_or(0, |term| term.epoch);
+        let after = bundle.first().map_or(0, |term| term.epoch);
         let epoch = self.store.next_term_epoch(self.env, self.peers, after, now);
         let takeover = from
             .map_or(Takeover::Local, |from| Takeover::Restore { volume: name.to_owned(), from });
@@ -128,12 +128,12 @@ impl VolumeReconciler<'_> {
     }
 }
 
-/// Returns the reason, if any, why a takeover would separate the volume from the rest of its group.
-fn group_obstacle(view: &View, volume: &str, is_restore: bool) -> Option<String> {
-    let group = &view.writer_terms().get(volume)?.group;
+/// Returns the reason, if any, why a takeover would separate the volume from the rest of its bundle.
+fn bundle_obstacle(view: &View, volume: &str, is_restore: bool) -> Option<String> {
+    let bundle = &view.writer_terms().get(volume)?.bundle;
     let is_unknown = |name: &&String| view.registers().get(&WriterTerm::key(name)).is_none();
     let (alive, members) = view.members().quorum();
-    if let Some(other) = group.iter().find(is_unknown)
+    if let Some(other) = bundle.iter().find(is_unknown)
         && alive < members
     {
         return Some(format!(
@@ -141,7 +141,7 @@ fn group_obstacle(view: &View, volume: &str, is_restore: bool) -> Option<String>
         ));
     }
     // A waiting task would start as soon as the first volume is restored.
-    let other = group.iter().find(|name| is_restore && *name != volume)?;
+    let other = bundle.iter().find(|name| is_restore && *name != volume)?;
     let (service, _) = slots_using(view, volume).find(|(service, _)| {
         service.body.hold.is_none()
             && service.active().is_some_and(|spec| spec.replicas > 0 && !spec.mode.is_job())
@@ -152,7 +152,7 @@ fn group_obstacle(view: &View, volume: &str, is_restore: bool) -> Option<String>
     ))
 }
 
-/// The slots whose replication group has the volume. A service without replicas counts with its first slot.
+/// The slots whose bundle has the volume. A service without replicas counts with its first slot.
 pub(super) fn slots_using<'a>(
     view: &'a View,
     volume: &'a str,

@@ -14,7 +14,7 @@ use shoal_model::slot::{Phase, Slot};
 use shoal_model::spec::Mode;
 
 use crate::what_if::{
-    ClaimSnapshot, DesiredService, GroupRole, ServiceSnapshot, Snapshot, WhatIfPlan,
+    BundleRole, ClaimSnapshot, DesiredService, ServiceSnapshot, Snapshot, WhatIfPlan,
 };
 
 const UNSUITED: &str = "does not suit all services of its bundle";
@@ -294,7 +294,7 @@ impl ExplainContext<'_> {
         first: Option<NodeId>,
     ) -> Option<(SlotOutcome, String)> {
         let here = self.name(holder.node);
-        let GroupRole::Companion { volume, owner, .. } =
+        let BundleRole::Companion { volume, owner, .. } =
             self.desired.volume_roles.roles.get(&index)?
         else {
             let joins = self.snapshot.must_join(&self.desired.request, index, holder.node);
@@ -333,10 +333,10 @@ impl ExplainContext<'_> {
         let request = &self.desired.request;
         match (&host.verdict, self.desired.volume_roles.roles.get(&index)) {
             (Verdict::Refused(Refusal::PassedOver | Refusal::Data(_)), Some(role)) => match role {
-                GroupRole::Companion { volume, .. } => {
+                BundleRole::Companion { volume, .. } => {
                     Some(format!("does not write volume {volume}"))
                 }
-                GroupRole::Owner { .. } => {
+                BundleRole::Owner { .. } => {
                     self.snapshot.must_join(request, index, host.node).then(|| UNSUITED.to_owned())
                 }
             },

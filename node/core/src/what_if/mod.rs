@@ -10,11 +10,11 @@
 //! of replicas is known.
 
 mod addresses;
+mod bundles;
 mod capacity;
 pub mod changes;
 pub mod explanation;
 pub mod forecast;
-mod groups;
 pub mod jobs;
 mod layout;
 mod relays;
@@ -28,13 +28,13 @@ mod tests;
 
 pub use crate::view::relays::RelayMap;
 pub use addresses::Candidates;
+pub use bundles::{BundleRole, VolumeRoles};
 pub use capacity::ScaleOutEstimate;
 pub use changes::{ChangeError, NewHost, PlanChange};
 pub use forecast::{
     HostForecast, MoveKind, PendingReplica, PredictedMove, PredictedStop, ServiceForecast,
     WhatIfPlan,
 };
-pub use groups::{GroupRole, VolumeRoles};
 pub use jobs::JobSnapshot;
 pub use room::HostRoom;
 pub use sharing::QueueEntry;
@@ -67,7 +67,7 @@ use crate::view::claims::strength;
 use crate::view::quorum::{Quorum, Suffrage, tie_breaker};
 use crate::view::ranks::{Tenancy, quota_reason};
 use crate::view::to_placement::{host, weight_of};
-use crate::what_if::groups::snapshot_volume_roles;
+use crate::what_if::bundles::snapshot_volume_roles;
 use crate::what_if::jobs::snapshot_job;
 
 /// A point-in-time copy of one node's view.

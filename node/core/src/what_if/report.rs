@@ -18,7 +18,7 @@ use crate::what_if::forecast::{
     WhatIfPlan,
 };
 use crate::what_if::sharing::{Victims, add_displaced};
-use crate::what_if::{DesiredService, GroupRole, PlanChange, ServiceSnapshot, Snapshot};
+use crate::what_if::{BundleRole, DesiredService, PlanChange, ServiceSnapshot, Snapshot};
 
 /// Maximum number of rebalancing moves to compute.
 const MAX_REBALANCE_MOVES: usize = 2_000;
@@ -41,7 +41,7 @@ pub(super) fn compare(before: &Snapshot, after: Snapshot, changes: &[PlanChange]
     let (ranks, mut victims) = (after.ranks(), Victims::new());
     let mut layouts = after.placement_input(&cluster, &ranks);
     let (all_changes, companions) =
-        after.plan_groups(&mut cluster, &mut layouts, &ranks, &mut victims);
+        after.plan_bundles(&mut cluster, &mut layouts, &ranks, &mut victims);
     let this = Comparison { before, after: &after, majority, companions };
     this.stop_fenced(&mut cluster, &mut layouts);
     // This is the state after the immediate moves, before rebalancing changes it further.
@@ -50,7 +50,7 @@ pub(super) fn compare(before: &Snapshot, after: Snapshot, changes: &[PlanChange]
     let mut rebalance_moves = Vec::new();
     if rebalancing.is_ok() {
         rebalance_moves = plan_rebalance(&mut cluster, &mut layouts, MAX_REBALANCE_MOVES);
-        after.rebalance_groups(&mut cluster, &mut layouts, &mut rebalance_moves);
+        after.rebalance_bundles(&mut cluster, &mut layouts, &mut rebalance_moves);
     }
     let none = PlannedChanges::default();
     let mut services: Vec<ServiceForecast> = after
@@ -397,8 +397,8 @@ impl Comparison<'_> {
         }
         forecast.remarks.extend(self.describe_stranded_data(desired, &forecast.moves));
         let owners = desired.volume_roles.roles.values().filter_map(|role| match role {
-            GroupRole::Companion { owner, .. } => self.after.owner_name(*owner),
-            GroupRole::Owner { .. } => None,
+            BundleRole::Companion { owner, .. } => self.after.owner_name(*owner),
+            BundleRole::Owner { .. } => None,
         });
         let owners = Vec::from_iter(owners.collect::<BTreeSet<_>>()).join(", ");
         let volume = desired.replicated_volumes.join(", ");

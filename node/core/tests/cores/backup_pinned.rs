@@ -91,7 +91,7 @@ fn services_that_share_pinned_data_get_one_backup() {
     host.command(add_target());
     assert_eq!(list_saved(&mut host), ["pinned/db: media rows", "pinned/queue: jobs-1 jobs-2"]);
     let progress = read_restore_progress(&host.node.live_records(), now(host.at).wall);
-    assert_eq!(Vec::from_iter(&progress.groups["media"]), ["media", "rows"]);
+    assert_eq!(Vec::from_iter(&progress.bundles["media"]), ["media", "rows"]);
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn a_restore_imports_named_volumes_and_holds_a_service_with_a_named_directory() 
         hold_for_restore(&mut records, &plan, wall).unwrap();
         let progress = read_restore_progress(&records, wall);
         assert_eq!((progress.starts_services, &progress.pending), (starts, &index), "{labels}");
-        assert_eq!(progress.groups["index"], index);
+        assert_eq!(progress.bundles["index"], index);
     }
 }
 

@@ -8,7 +8,7 @@ use shoal_model::spec::volume_policy::WITH;
 
 use crate::harness::SERVICE;
 use crate::host::Host;
-use crate::volume_groups::{create, node, service, volume};
+use crate::volume_bundles::{create, node, service, volume};
 
 /// A service with a replicated volume of its own name.
 fn member(name: &str, key: &str) -> Value {

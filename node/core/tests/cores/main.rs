@@ -48,7 +48,7 @@ mod slow_engine;
 mod start_requests;
 mod stop_grace;
 mod updates;
+mod volume_bundles;
 mod volume_core;
-mod volume_groups;
 mod watches;
 mod wildcards;

@@ -129,7 +129,7 @@ fn another_operation_on_the_same_volume_is_refused_only_while_the_first_runs() {
 }
 
 #[test]
-fn a_group_is_not_backed_up_until_its_restore_has_finished() {
+fn a_bundle_is_not_backed_up_until_its_restore_has_finished() {
     let mut host = Host::new(&database("db", &json!({})));
     host.command(add_target());
     host.advance(20_000);

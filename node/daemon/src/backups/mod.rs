@@ -25,7 +25,7 @@ use shoal_files::since_boot;
 use shoal_model::io::backups::{BackupJob, BackupSource, MAX_DURATION, StoredBackup};
 use shoal_model::io::command::Command;
 use shoal_system::clock::wall_now;
-use shoal_volumes::admin::{ArchivePart, GroupArchives, PinnedFiles, VolumeForm};
+use shoal_volumes::admin::{ArchivePart, BundleArchives, PinnedFiles, VolumeForm};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -183,7 +183,7 @@ async fn write_source(
         }
         BackupSource::Volumes { names, is_standby } => {
             let admin = node.volume_admin.as_ref().ok_or(NO_ENGINE)?;
-            let mut archives = admin.archive_group(names, *is_standby, form, began).await?;
+            let mut archives = admin.archive_bundle(names, *is_standby, form, began).await?;
             let written = write_volumes(&mut archives, &mut upload).await;
             written.map_err(|error| {
                 if archives.has_changed { VolumeChanged(error).into() } else { error }
@@ -223,7 +223,7 @@ async fn write_pinned(
 }
 
 async fn write_volumes(
-    archives: &mut GroupArchives,
+    archives: &mut BundleArchives,
     upload: &mut Sender<'_>,
 ) -> Result<(), BackupError> {
     while let Some(part) = archives.next_part().await? {

@@ -133,7 +133,7 @@ pub struct BackupJob {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupSource {
     ClusterState,
-    /// Sorted volumes of one replication group.
+    /// Sorted volumes of one bundle.
     Volumes {
         names: Vec<String>,
         is_standby: bool,

@@ -39,7 +39,7 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// While an operation of this name exists, the volume's group is not backed up.
+    /// While an operation of this name exists, the volume's bundle is not backed up.
     pub fn restore_name(volume: &str) -> String {
         format!("restore:{volume}")
     }

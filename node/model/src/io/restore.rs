@@ -34,8 +34,9 @@ pub struct RestoreProgress {
     pub required: BTreeSet<String>,
     /// The volumes that may lack their data, and that no task has written to since the restore began.
     pub pending: BTreeSet<String>,
-    /// For each volume that has had a writer or is backed up as pinned data, the volumes of its group, including itself.
-    pub groups: BTreeMap<String, BTreeSet<String>>,
+    /// For each volume that has had a writer or is backed up as pinned data, the volumes of its bundle, including itself.
+    #[serde(rename = "groups")]
+    pub bundles: BTreeMap<String, BTreeSet<String>>,
     /// The volumes and directories that services back up as pinned data.
     pub pinned_sources: BTreeSet<String>,
     /// The ids of the members that have not been removed.

@@ -40,7 +40,7 @@ impl VolumeMark {
     }
 }
 
-/// This host's role for each replication group, by the name of the group's first volume.
+/// This host's role for each bundle, by the name of the bundle's first volume.
 pub type VolumeAssignments = BTreeMap<String, VolumeAssignment>;
 
 /// Engine labels by volume name.
@@ -49,7 +49,7 @@ pub type Labels = BTreeMap<String, BTreeMap<String, String>>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeAssignment {
     /// The volumes that are replicated as one unit, sorted by name.
-    pub volumes: Vec<GroupVolume>,
+    pub volumes: Vec<BundleVolume>,
     /// The recorded term; 0 if there is none.
     pub epoch: u64,
     pub role: VolumeRole,
@@ -69,9 +69,9 @@ pub struct VolumeAssignment {
     pub suspects: BTreeSet<NodeId>,
 }
 
-/// One volume of a replication group.
+/// One volume of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupVolume {
+pub struct BundleVolume {
     pub name: String,
     pub history: History,
     /// The size in bytes of the image that should hold the volume.
@@ -87,7 +87,7 @@ pub struct History {
     pub epochs: BTreeSet<u64>,
     /// Set if the current term began while its host was writing: the epoch of the last promotion, which may still be the volume's mark.
     pub promoted_epoch: Option<u64>,
-    /// It was empty when it joined its group, and a standby may still have copies of only the other volumes.
+    /// It was empty when it joined its bundle, and a standby may still have copies of only the other volumes.
     pub joined_empty: bool,
 }
 
@@ -134,7 +134,7 @@ impl VolumeAssignment {
     }
 
     /// Whether unmarked local data is the volume's data: this is its first term, and it has no standby copy yet.
-    pub fn adopts(&self, member: &GroupVolume) -> bool {
+    pub fn adopts(&self, member: &BundleVolume) -> bool {
         !self.copied && member.history.epochs.iter().all(|epoch| [0, self.epoch].contains(epoch))
     }
 }
@@ -263,7 +263,7 @@ impl Lease {
     }
 }
 
-/// A report of the state machine. `volume` is the group's first volume.
+/// A report of the state machine. `volume` is the bundle's first volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeReport {
     /// The data for the term `epoch` is here. `after` is the recorded term that it was chosen for. The span of a loss ends `at`.
@@ -279,7 +279,7 @@ pub enum VolumeReport {
     Waiting { volume: String, epoch: u64, reason: String },
     /// These standby copies are in sync.
     Copied { volume: String, epoch: u64, to: BTreeSet<NodeId> },
-    /// Every standby that is in sync has a copy of the volumes that have joined the group empty.
+    /// Every standby that is in sync has a copy of the volumes that have joined the bundle empty.
     CopiedNewVolumes { volume: String, epoch: u64 },
     /// No task is writing, and these standby copies have the final round. Replaces the previous report.
     Flushed { volume: String, epoch: u64, to: BTreeSet<NodeId> },

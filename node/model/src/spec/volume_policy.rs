@@ -31,7 +31,7 @@ const DEFAULT_MAX_FREEZE: Millis = Millis(2_000);
 /// The allowed lag covers this many intervals. A backup may pause the rounds for half of it, and a round takes time too.
 const INTERVALS_PER_LAG: u64 = 3;
 
-/// The settings of a replication group. Where its volumes and services differ, the strictest setting applies.
+/// The settings of a bundle. Where its volumes and services differ, the strictest setting applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VolumePolicy {
     /// A task waits for a lost writer instead of starting from a standby copy.
@@ -56,7 +56,7 @@ impl VolumePolicy {
         self.max_freeze.unwrap_or(DEFAULT_MAX_FREEZE)
     }
 
-    /// The shortest time between two regular rounds, which is zero without the label. Another service of the group may allow less lag
+    /// The shortest time between two regular rounds, which is zero without the label. Another service of the bundle may allow less lag
     /// than the one that has set it, and then shortens it.
     pub fn interval(self) -> Millis {
         self.interval.unwrap_or_default().min(self.max_interval())
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shortest_interval_applies_and_stays_within_the_lag_of_the_group() {
+    fn the_shortest_interval_applies_and_stays_within_the_lag_of_the_bundle() {
         let policy = parse("db", json!({ INTERVAL: "1m" }), json!({ INTERVAL: "90s" })).unwrap();
         assert_eq!(policy.strictest(VolumePolicy::default()).interval(), Millis(60_000));
         let companion = parse("db", json!({}), json!({ MAX_LAG: "30s" })).unwrap();

@@ -27,7 +27,7 @@ pub const PER_HOST: &str = "shoal.per-host";
 /// Maximum number of standby copies. More would cost more than they protect.
 const MAX_COPIES: u32 = 8;
 
-/// The replicated volumes of a service. They are replicated and moved as one group.
+/// The replicated volumes of a service. They are replicated and moved as one bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeReplication {
     /// The sources of the mounts, sorted and never empty. Each may be a template over the service and the slot.
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn several_volumes_form_one_group_with_the_largest_number_of_copies() {
+    fn several_volumes_form_one_bundle_with_the_largest_number_of_copies() {
         let mounts = [("wal", "1"), ("data-{{.Task.Slot}}", "2"), ("cache", "0")];
         let spec = with_mounts(mounts.map(|(name, copies)| labelled(name, copies)).into());
         assert_eq!(spec.plain_volumes(), ["cache"]);

@@ -5,8 +5,8 @@ use shoal_model::io::volumes::{Position, VolumeAssignment, VolumeMark, VolumeRol
 
 use super::{EXTERNAL, FinalState, Offer};
 use crate::Context;
+use crate::bundle::Bundle;
 use crate::disk::Inspection;
-use crate::group::Group;
 use crate::message::Response;
 
 const LOST_WRITES: &str = "replication has stopped, because writes did not reach the writer's disk (see `dmesg` there). Scale the service to 0, and run `shoal volume force-promote` on a standby to return to its copy, or on the writer to accept its data";
@@ -16,7 +16,7 @@ fn refuse(reason: &str) -> Offer {
     Offer::Refused(reason.to_owned())
 }
 
-impl Group {
+impl Bundle {
     /// Determines the data that this host can send. `adopting` means that the other host requests data that is not
     /// replicated yet.
     pub(crate) fn offer(&mut self, adopting: bool, context: &mut Context) -> Offer {

@@ -7,9 +7,9 @@ use membership::time::Millis;
 use shoal_model::io::volumes::{Origin, PromotionRequest, Takeover};
 
 use super::{FETCH_INTERVAL, POLL_TIMEOUT, Poll, Promotion, Step};
+use crate::bundle::Bundle;
 use crate::disk::Inspection;
 use crate::election::{Choice, Election, Responses};
-use crate::group::Group;
 use crate::job::Job;
 use crate::message::Request;
 use crate::silence::SUSPECT_TIMEOUT;
@@ -52,7 +52,7 @@ impl Promotion {
     }
 }
 
-impl Group {
+impl Bundle {
     /// Advances a promotion in [`Step::Electing`] whose inspection has arrived. It stays in that step while it waits for a poll or
     /// for the disk.
     pub(super) fn elect(
@@ -144,7 +144,7 @@ impl Group {
         }
         let earlier = self.before_empty_volumes_joined(params, inspection, context.me);
         let inspection = earlier.as_ref().unwrap_or(inspection);
-        // No task has started on them, because the record that joins them to their group would have come first.
+        // No task has started on them, because the record that joins them to their bundle would have come first.
         if inspection.volumes.is_empty() && (params.writer_left || !self.policy().waits_for_host) {
             return Choice::Start { origin: Origin::default(), create: true };
         }
@@ -176,7 +176,7 @@ impl Group {
         }
     }
 
-    /// In a failover: the local copies without the volumes that have joined the group empty and have not arrived here. `None` if
+    /// In a failover: the local copies without the volumes that have joined the bundle empty and have not arrived here. `None` if
     /// there are no such volumes.
     fn before_empty_volumes_joined(
         &self,
@@ -205,7 +205,7 @@ impl Group {
             && inspection.any(|volume| !volume.own)
     }
 
-    /// The volume that the election's messages name. The advice to restore a volume must not name an intact member of the group.
+    /// The volume that the election's messages name. The advice to restore a volume must not name an intact volume of the bundle.
     fn name_for_advice(&self, inspection: &Inspection) -> String {
         let absent = inspection.volumes.iter().position(|volume| !volume.exists);
         let lost = absent.or(inspection.volumes.iter().position(|volume| !volume.has_files));

@@ -4,7 +4,7 @@ use membership::time::Instant;
 
 use super::{Protocol, Sender, SentRound, Step};
 use crate::Context;
-use crate::group::Group;
+use crate::bundle::Bundle;
 use crate::job::{JobResult, StreamId};
 use crate::message::Response;
 use crate::primary::Offer;
@@ -77,7 +77,7 @@ impl Sender {
     }
 }
 
-impl Group {
+impl Bundle {
     /// Schedules the stream's next heartbeat, or ends the stream if this one could not be sent.
     pub(crate) fn finish_heartbeat(
         &mut self,

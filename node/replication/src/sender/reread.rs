@@ -7,7 +7,7 @@
 //! call at once, as every release without a cache does.
 
 use super::{Delivery, Sender};
-use crate::group::Group;
+use crate::bundle::Bundle;
 use crate::job::{Job, JobResult, Outcome, StreamId};
 use crate::{Context, Owner};
 
@@ -18,7 +18,7 @@ impl Sender {
     }
 }
 
-impl Group {
+impl Bundle {
     /// Begins the reread for a stream that a move waits for, unless an earlier stream has completed it.
     pub(super) fn begin_reread(
         &self,

@@ -6,7 +6,7 @@ use shoal_model::spec::volume_size::SIZE;
 
 use super::heartbeat::Haste;
 use super::{Attempt, Sender, SentRound, Source, Step};
-use crate::group::Group;
+use crate::bundle::Bundle;
 use crate::job::{Snapshot, StreamId};
 use crate::standby::RECENT_STOP;
 use crate::{Context, QUICK_RETRY, RETRY};
@@ -15,8 +15,8 @@ use crate::{Context, QUICK_RETRY, RETRY};
 const MAX_FAILED_FREEZES: u32 = 20;
 const NO_CGROUP: &str = "the containers that write the volume cannot be frozen because their cgroups are not visible. If shoal runs in a container, start it with -v /sys/fs/cgroup:/sys/fs/cgroup";
 
-impl Group {
-    /// `sender` is idle, and has been taken out of [`Group::senders`].
+impl Bundle {
+    /// `sender` is idle, and has been taken out of [`Bundle::senders`].
     ///
     /// # Errors
     /// The reason for ending the stream.

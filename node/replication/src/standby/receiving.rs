@@ -5,8 +5,8 @@ use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::VolumeAssignment;
 
 use super::{Shortage, Standby, Step, Transfer};
+use crate::bundle::Bundle;
 use crate::freshness::Freshness;
-use crate::group::Group;
 use crate::job::{Failure, Job, JobResult, Outcome, StreamId};
 use crate::message::{DatedRound, Request, Response, UNKNOWN_TIME};
 use crate::reuse::Reuse;
@@ -125,7 +125,7 @@ impl Standby {
     }
 }
 
-impl Group {
+impl Bundle {
     /// Handles the result of a job of the incoming stream, and starts the next. The result of an earlier stream is ignored.
     pub(crate) fn finish_receiving(
         &mut self,

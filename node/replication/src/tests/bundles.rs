@@ -15,7 +15,7 @@ fn reports_valid_copy(disk: &Inspection, is_copied: bool) -> bool {
     let mut assignments = assign(VolumeRole::Secondary { writer: NodeId(2) });
     let assignment = assignments.get_mut("db").unwrap();
     (assignment.epoch, assignment.copied) = (5, is_copied);
-    assignment.volumes.push(GroupVolume { name: "files".into(), ..assignment.volumes[0].clone() });
+    assignment.volumes.push(BundleVolume { name: "files".into(), ..assignment.volumes[0].clone() });
     let mut replicator = Replicator::new(NodeId(1), Incarnation(1), now(0));
     replicator.set_assignments(now(0), &assignments);
     loop {

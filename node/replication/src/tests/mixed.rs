@@ -1,4 +1,4 @@
-//! Groups of several volumes: the streams of those that have both sized and plain ones, and the pace of their rounds.
+//! Bundles of several volumes: the streams of those that have both sized and plain ones, and the pace of their rounds.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn names() -> Vec<String> {
 fn host(role: VolumeRole, mark: VolumeMark) -> Host {
     let (mut assignments, mut disk) = (assign_in_term(role), disk_with(mark));
     let volumes = &mut assignments.get_mut("db").unwrap().volumes;
-    volumes.push(GroupVolume { name: NAMES[1].into(), ..volumes[0].clone() });
+    volumes.push(BundleVolume { name: NAMES[1].into(), ..volumes[0].clone() });
     disk.volumes.push(disk.volumes[0]);
     Host::new(&assignments, disk)
 }

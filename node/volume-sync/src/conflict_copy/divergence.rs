@@ -41,37 +41,37 @@ impl std::fmt::Debug for DraftLimits<'_> {
 /// A first round that has arrived, with the drafts of its conflict copies. Dropping it deletes the remaining drafts.
 #[derive(Debug)]
 pub struct DivergentRound {
-    group: Vec<Dirs>,
+    bundle: Vec<Dirs>,
     stream: File,
     extents: Vec<Option<Extent>>,
 }
 
 impl DivergentRound {
-    /// Reads a round for a group of volumes, and drafts their conflict copies.
+    /// Reads a round for a bundle of volumes, and drafts their conflict copies.
     ///
     /// # Errors
     /// When the stream or a disk fails, the drafts do not fit, or a volume has data that cannot be copied. The volumes are
     /// unchanged.
     pub fn receive(
-        group: &[Dirs],
+        bundle: &[Dirs],
         from: &mut dyn Read,
         limits: DraftLimits<'_>,
     ) -> Result<Self, Error> {
-        let path = group.first().ok_or(Error::BasisMismatch)?.meta_dir.join("first-round");
+        let path = bundle.first().ok_or(Error::BasisMismatch)?.meta_dir.join("first-round");
         let stream = File::options().read(true).write(true).create(true).truncate(true).open(&path);
         let stream = stream.and_then(|stream| fs::remove_file(&path).map(|()| stream));
         let stream = stream.map_err(Error::file("create", &path))?;
-        let mut round = Self { group: group.to_vec(), stream, extents: Vec::new() };
+        let mut round = Self { bundle: bundle.to_vec(), stream, extents: Vec::new() };
 
         let mut tee = Tee { from, to: &mut round.stream, failed: None };
         let read = |dirs: &Dirs| {
             Overwrites::read(&mut StepReader::new(&mut tee)?, &Tree::open(&dirs.data)?)
         };
-        let all: Result<Vec<_>, _> = group.iter().map(read).collect();
+        let all: Result<Vec<_>, _> = bundle.iter().map(read).collect();
         if let Some(error) = tee.failed {
             return Err(Error::file("write", &path)(error));
         }
-        for (dirs, overwrites) in group.iter().zip(all?) {
+        for (dirs, overwrites) in bundle.iter().zip(all?) {
             crash::point();
             round.extents.push(write_draft(dirs, &overwrites, limits)?);
         }
@@ -94,7 +94,7 @@ impl DivergentRound {
         max_growth: &dyn Fn(&Path) -> u64,
         position: Position,
     ) -> Result<(), Error> {
-        for (dirs, extent) in self.group.iter().zip(&self.extents) {
+        for (dirs, extent) in self.bundle.iter().zip(&self.extents) {
             if extent.is_some() && draft::path(&dirs.meta_dir).exists() {
                 let cause = io::Error::other("its conflict copy is not listed yet");
                 return Err(Error::file("overwrite", &dirs.data)(cause));
@@ -105,8 +105,8 @@ impl DivergentRound {
 
     /// Whether a round has left the volumes as their writer had them, and no power cut can change that. Its conflict copies are
     /// redundant then.
-    pub fn has_left_untouched(group: &[Dirs]) -> bool {
-        group.iter().all(|Dirs { meta_dir, .. }| {
+    pub fn has_left_untouched(bundle: &[Dirs]) -> bool {
+        bundle.iter().all(|Dirs { meta_dir, .. }| {
             sync_directory(meta_dir).is_ok()
                 && Stage::ALL
                     .iter()
@@ -116,8 +116,8 @@ impl DivergentRound {
     }
 
     /// Deletes the drafts, which a crash may have left. A failure only wastes space, and is logged.
-    pub fn remove_drafts(group: &[Dirs]) {
-        for dirs in group {
+    pub fn remove_drafts(bundle: &[Dirs]) {
+        for dirs in bundle {
             if let Err(error) = draft::remove(&dirs.meta_dir) {
                 tracing::warn!(%error, "cannot free the space of an unfinished conflict copy");
             }
@@ -127,7 +127,7 @@ impl DivergentRound {
 
 impl Drop for DivergentRound {
     fn drop(&mut self) {
-        Self::remove_drafts(&self.group);
+        Self::remove_drafts(&self.bundle);
     }
 }
 

@@ -1,7 +1,7 @@
 //! The write-ahead log of a standby, which makes a small round durable with one sync.
 //!
 //! An ordinary round syncs a journal, the files, a mark and a seal. A small one is instead appended to a log that the
-//! group's volumes share, and the logged rounds are later applied together as one ordinary round. Until then the files, marks
+//! bundle's volumes share, and the logged rounds are later applied together as one ordinary round. Until then the files, marks
 //! and seals describe an earlier position, which is all that a release without the log sees.
 //!
 //! - Only rounds that update existing files in place are logged, because any sequence of those can be replayed from its
@@ -123,8 +123,8 @@ pub(crate) fn while_pending<T>(
     position(meta_dir)?.map(read).transpose()
 }
 
-/// Brings the files of a standby copy, and of the rest of its group, to the position of the last logged round. It may run at
-/// any time. If another process has changed the group, the rounds stay in the log, because that change may be undone.
+/// Brings the files of a standby copy, and of the rest of its bundle, to the position of the last logged round. It may run at
+/// any time. If another process has changed the bundle, the rounds stay in the log, because that change may be undone.
 ///
 /// # Errors
 /// When a disk fails or is full. The rounds are kept for the next attempt.
@@ -147,7 +147,7 @@ pub(crate) fn close(meta_dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// What becomes of the logged rounds of a group that another process has changed.
+/// What becomes of the logged rounds of a bundle that another process has changed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IfModified {
     Keep,
@@ -167,13 +167,15 @@ fn apply(log: &LogFile, if_modified: IfModified) -> Result<(), Error> {
     let Some(pending) = find_pending(log)? else { return Ok(()) };
     let (mut copies, position) = (open(&pending.members)?, pending.position);
     if pending.is_stale {
-        return discard(&copies, position, "an older release has changed its group");
+        return discard(&copies, position, "an older release has changed its bundle");
     }
     match round::apply(&mut copies, &|_| u64::MAX, &mut merge(&pending)?.as_slice(), position) {
         Ok(()) => Ok(()),
-        // The rounds would overwrite the changes. The broken seal shows that the group is no valid copy.
+        // The rounds would overwrite the changes. The broken seal shows that the bundle is no valid copy.
         Err(Error::Modified) if if_modified == IfModified::Keep => Ok(()),
-        Err(Error::Modified) => discard(&copies, position, "another process has changed its group"),
+        Err(Error::Modified) => {
+            discard(&copies, position, "another process has changed its bundle")
+        }
         Err(error @ Error::Unapplied { .. }) => Err(error),
         Err(cause) => Err(Error::Unapplied { position, cause: Box::new(cause) }),
     }

@@ -1,7 +1,7 @@
-//! Receives a round for a group of volumes, and commits it for all of them or none.
+//! Receives a round for a bundle of volumes, and commits it for all of them or none.
 //!
 //! Receiving changes nothing in the data directories. Every volume but the last stores its journal as staged; the last one stores
-//! it as committed, which is the commit point of the group.
+//! it as committed, which is the commit point of the bundle.
 
 use std::collections::HashMap;
 use std::io::{self, Read};

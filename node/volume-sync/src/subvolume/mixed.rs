@@ -1,6 +1,6 @@
-//! The writer's side of a stream for a group that has both subvolumes and plain directories.
+//! The writer's side of a stream for a bundle that has both subvolumes and plain directories.
 //!
-//! A group's stream is the streams of its volumes, so each volume keeps its own method. A round is of one moment if its snapshots
+//! A bundle's stream is the streams of its volumes, so each volume keeps its own method. A round is of one moment if its snapshots
 //! are taken while the plain volumes have the content that it carries. There are three ways to ensure that, from the cheapest on:
 //!
 //! | the plain volumes | the snapshots are taken | the freeze |
@@ -20,26 +20,26 @@ use membership::id::NodeId;
 use super::source::{Bases, Capture, SentRound, SnapshotSource, boot_time};
 use super::store::Store;
 use crate::packing::{self, StreamKind};
-use crate::{Dirs, Error, Frozen, GroupDifference, Original, Source};
+use crate::{BundleDifference, Dirs, Error, Frozen, Original, Source};
 
-/// A group of subvolumes and plain directories, and their known contents on one standby.
+/// A bundle of subvolumes and plain directories, and their known contents on one standby.
 #[derive(Debug)]
 pub struct MixedSource {
     plain: Source,
     sized: SnapshotSource,
-    /// For each volume of the group, whether it belongs to `plain`.
+    /// For each volume of the bundle, whether it belongs to `plain`.
     is_scanned: Vec<bool>,
     /// Snapshots that were taken after the last pre-scan.
     early: Option<Capture>,
 }
 
-/// The state of a group at one moment, for [`MixedSource::write`].
+/// The state of a bundle at one moment, for [`MixedSource::write`].
 #[derive(Debug)]
 pub struct MixedRound {
     capture: Capture,
     /// The streams of the plain volumes.
     streams: Vec<u8>,
-    difference: GroupDifference,
+    difference: BundleDifference,
 }
 
 impl MixedRound {
@@ -54,19 +54,19 @@ impl MixedRound {
     }
 
     /// The part of the plain volumes.
-    pub fn scanned(&self) -> &GroupDifference {
+    pub fn scanned(&self) -> &BundleDifference {
         &self.difference
     }
 }
 
 impl MixedSource {
     /// Starts from the standby's response to the ids of `bases`. `configure` gets the source of the volumes that are
-    /// [scanned](Bases::scanned), in the order of the group. `verify` is as for [`SnapshotSource::new`].
+    /// [scanned](Bases::scanned), in the order of the bundle. `verify` is as for [`SnapshotSource::new`].
     ///
     /// # Errors
-    /// When the response is damaged, or has fewer volumes than the group.
+    /// When the response is damaged, or has fewer volumes than the bundle.
     pub fn new(
-        group: &[Dirs],
+        bundle: &[Dirs],
         bases: Bases,
         peer: NodeId,
         response: &mut dyn Read,
@@ -74,9 +74,9 @@ impl MixedSource {
         configure: impl FnOnce(Source) -> Source,
     ) -> Result<Self, Error> {
         let (scanned, mut originals) = (bases.scanned(), Vec::new());
-        let is_scanned = (0..group.len()).map(|index| scanned.contains(&index)).collect();
+        let is_scanned = (0..bundle.len()).map(|index| scanned.contains(&index)).collect();
         let sized = SnapshotSource::among(bases, peer, response, verify, &mut |index, from| {
-            let dirs = group.get(index).ok_or(Error::BasisMismatch)?;
+            let dirs = bundle.get(index).ok_or(Error::BasisMismatch)?;
             originals.push(Original::from_inventory(&dirs.data, from)?);
             Ok(())
         })?;

@@ -1,4 +1,4 @@
-//! The writer's side of a stream for a group of subvolumes. A round is captured as snapshots, and read while it is sent.
+//! The writer's side of a stream for a bundle of subvolumes. A round is captured as snapshots, and read while it is sent.
 
 use std::io::{Read, Write};
 use std::path::PathBuf;
@@ -22,9 +22,9 @@ use crate::{Dirs, Error};
 pub struct Bases(Vec<Option<(PathBuf, Vec<Snapshot>)>>);
 
 impl Bases {
-    /// Returns `None` if no snapshots can be taken of any volume. The group then needs a [`crate::Source`].
-    pub fn find(group: &[Dirs]) -> Option<Self> {
-        let volumes = group.iter().map(|Dirs { data, .. }| {
+    /// Returns `None` if no snapshots can be taken of any volume. The bundle then needs a [`crate::Source`].
+    pub fn find(bundle: &[Dirs]) -> Option<Self> {
+        let volumes = bundle.iter().map(|Dirs { data, .. }| {
             if !Store::supports(data) {
                 return None;
             }
@@ -39,7 +39,7 @@ impl Bases {
         volumes.iter().any(Option::is_some).then_some(Self(volumes))
     }
 
-    /// The indexes of the volumes without snapshots. If there are any, the group needs a [`crate::MixedSource`].
+    /// The indexes of the volumes without snapshots. If there are any, the bundle needs a [`crate::MixedSource`].
     pub fn scanned(&self) -> Vec<usize> {
         (0..self.0.len()).filter(|index| self.0[*index].is_none()).collect()
     }
@@ -74,7 +74,7 @@ impl Volume {
     }
 }
 
-/// A group of subvolumes, and their known contents on one standby.
+/// A bundle of subvolumes, and their known contents on one standby.
 #[derive(Debug)]
 pub struct SnapshotSource {
     peer: NodeId,
@@ -84,7 +84,7 @@ pub struct SnapshotSource {
     sliced_at: Option<Instant>,
 }
 
-/// The state of a group at one moment.
+/// The state of a bundle at one moment.
 #[derive(Debug)]
 pub struct Capture {
     snapshots: Vec<Snapshot>,
@@ -120,7 +120,7 @@ impl SnapshotSource {
     /// Starts from the standby's response to the ids of `bases`. With `verify`, the first rounds compare all content.
     ///
     /// # Errors
-    /// When the response is damaged or has fewer volumes than the group, or a volume is [scanned](Bases::scanned).
+    /// When the response is damaged or has fewer volumes than the bundle, or a volume is [scanned](Bases::scanned).
     pub fn new(
         bases: Bases,
         peer: NodeId,
@@ -130,7 +130,7 @@ impl SnapshotSource {
         Self::among(bases, peer, response, verify, &mut |_, _| Err(Error::BasisMismatch))
     }
 
-    /// Like [`Self::new`], for the subvolumes of a group that has other volumes too.
+    /// Like [`Self::new`], for the subvolumes of a bundle that has other volumes too.
     pub(super) fn among(
         bases: Bases,
         peer: NodeId,
@@ -240,7 +240,7 @@ impl SnapshotSource {
         self.write_among(capture, may_scrub, &is_scanned, out, &mut |_| Err(Error::BasisMismatch))
     }
 
-    /// Like [`Self::write`], for a group in which some volumes are scanned.
+    /// Like [`Self::write`], for a bundle in which some volumes are scanned.
     pub(super) fn write_among(
         &mut self,
         capture: Capture,

@@ -13,7 +13,7 @@
 //! A new stream offers the writer's ids, and the standby names the one that its copy equals. Standbys share a round's
 //! snapshot of a single volume, so after a failover one can fetch from a newer one in the same way. Without a common
 //! snapshot, both hosts read all data. That adds to the downtime if a failover has to fetch from another standby, and
-//! the two are further apart than the retained snapshots reach, or the group has several volumes.
+//! the two are further apart than the retained snapshots reach, or the bundle has several volumes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};

@@ -2,9 +2,9 @@
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 mod archives;
+mod bundles;
 mod catch_up;
 mod edge_cases;
-mod groups;
 mod kinds;
 #[cfg(feature = "own-disks")]
 mod own_disk;

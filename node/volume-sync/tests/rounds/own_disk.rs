@@ -61,10 +61,10 @@ struct Link {
 
 impl Link {
     fn open(writer: &Dirs, standby: &Dirs) -> Self {
-        Self::open_group(&[(writer, standby)], false)
+        Self::open_bundle(&[(writer, standby)], false)
     }
 
-    fn open_group(pairs: &[(&Dirs, &Dirs)], verify: bool) -> Self {
+    fn open_bundle(pairs: &[(&Dirs, &Dirs)], verify: bool) -> Self {
         let pairs = Vec::from_iter(pairs.iter().map(|&(from, to)| (from.clone(), to.clone())));
         let (writer, standby): (Vec<_>, Vec<_>) = pairs.iter().cloned().unzip();
         let (bases, target) = (Bases::find(&writer).unwrap(), Target::open(&standby).unwrap());

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use shoal_volume_sync::{Copy, Error, Original, Position};
 
-use crate::groups::VolumeGroup;
+use crate::bundles::VolumeBundle;
 use crate::pair::Pair;
 
 pub(crate) struct Rng(pub(crate) u64);
@@ -125,41 +125,41 @@ fn rounds_are_exact_after_any_changes_between_catch_ups() {
 }
 
 #[test]
-fn a_group_is_reported_modified_only_when_it_was() {
+fn a_bundle_is_reported_modified_only_when_it_was() {
     let mut modified = 0;
     for seed in 0..6 {
-        let (mut group, mut rng) = (VolumeGroup::new(2), Rng(seed));
-        group.round().unwrap();
+        let (mut bundle, mut rng) = (VolumeBundle::new(2), Rng(seed));
+        bundle.round().unwrap();
         for _ in 0..20 {
             for _ in 0..rng.below(24) {
-                change(&group.local[rng.below(2) as usize].data, &mut rng);
+                change(&bundle.local[rng.below(2) as usize].data, &mut rng);
             }
             match rng.below(5) {
                 0 => {
                     let (stream, before) =
-                        (group.stream(), shoal_volume_sync::inspect(&group.remote).unwrap());
+                        (bundle.stream(), shoal_volume_sync::inspect(&bundle.remote).unwrap());
                     let cut = rng.below(stream.len() as u64) as usize;
-                    assert!(group.apply(u64::MAX, &mut &stream[..cut]).is_err());
+                    assert!(bundle.apply(u64::MAX, &mut &stream[..cut]).is_err());
                     assert_eq!(
-                        shoal_volume_sync::inspect(&group.remote).unwrap(),
+                        shoal_volume_sync::inspect(&bundle.remote).unwrap(),
                         before,
                         "seed {seed}"
                     );
                 }
                 1 => {
                     let at = rng.below(2) as usize;
-                    (0..5).for_each(|_| change(&group.remote[at].data, &mut rng));
+                    (0..5).for_each(|_| change(&bundle.remote[at].data, &mut rng));
                     // A change that the seal misses fails the comparison after the next round.
-                    if group.intact()[at] == Some(false) {
-                        assert!(matches!(group.round(), Err(Error::Modified)), "seed {seed}");
+                    if bundle.intact()[at] == Some(false) {
+                        assert!(matches!(bundle.round(), Err(Error::Modified)), "seed {seed}");
                         modified += 1;
-                        shoal_volume_sync::unmark(&group.remote[at..=at]).unwrap();
-                        group.reconnect();
+                        shoal_volume_sync::unmark(&bundle.remote[at..=at]).unwrap();
+                        bundle.reconnect();
                     }
                 }
                 _ => {}
             }
-            group.round().unwrap();
+            bundle.round().unwrap();
         }
     }
     assert!(modified > 5, "{modified}");

@@ -1,6 +1,6 @@
-//! Reads a replication group for a scheduled backup. Unlike an export, it must have the current data.
+//! Reads a bundle for a scheduled backup. Unlike an export, it must have the current data.
 //!
-//! A standby first waits until its copy has all writes from before the backup began, and then copies the group to a
+//! A standby first waits until its copy has all writes from before the backup began, and then copies the bundle to a
 //! local snapshot. Its replication pauses while the last changes are read. A failover ends the pause, and the host logs
 //! its duration.
 
@@ -39,7 +39,7 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(8);
 pub enum VolumeForm {
     Archive,
     Files,
-    /// Like `Files`, but a standby copy that seems quiet is not copied first. See [`GroupArchives::has_changed`].
+    /// Like `Files`, but a standby copy that seems quiet is not copied first. See [`BundleArchives::has_changed`].
     FilesInPlace,
 }
 
@@ -68,10 +68,10 @@ pub enum ArchivePart {
     Files(String, VolumeFiles),
 }
 
-/// The archives of a group's volumes, all of one moment. Dropping it cancels the export.
+/// The archives of a bundle's volumes, all of one moment. Dropping it cancels the export.
 #[derive(Debug)]
-pub struct GroupArchives {
-    /// No volume of the group has a file.
+pub struct BundleArchives {
+    /// No volume of the bundle has a file.
     pub is_empty: bool,
     /// The export has failed because data that it read in place has changed.
     pub has_changed: bool,
@@ -82,7 +82,7 @@ pub struct GroupArchives {
     export: JoinHandle<Result<u64, Failure>>,
 }
 
-impl GroupArchives {
+impl BundleArchives {
     /// The archives are valid only once this has returned `None`. It must not be called after that.
     ///
     /// # Errors
@@ -110,17 +110,17 @@ impl GroupArchives {
 }
 
 impl VolumeAdmin {
-    /// Takes a snapshot of volumes of one group that has every write from before `began`, which is a reading of [`since_boot`].
+    /// Takes a snapshot of volumes of one bundle that has every write from before `began`, which is a reading of [`since_boot`].
     ///
     /// # Errors
     /// This host does not have the expected role throughout, or its standby copy does not catch up.
-    pub fn archive_group<'a>(
+    pub fn archive_bundle<'a>(
         self: &'a Arc<Self>,
         names: &'a [String],
         is_standby: bool,
         form: VolumeForm,
         began: Duration,
-    ) -> BoxFuture<'a, Result<GroupArchives, String>> {
+    ) -> BoxFuture<'a, Result<BundleArchives, String>> {
         Box::pin(self.start_archive(names, is_standby, form, began))
     }
 
@@ -130,27 +130,27 @@ impl VolumeAdmin {
         is_standby: bool,
         form: VolumeForm,
         began: Duration,
-    ) -> Result<GroupArchives, String> {
+    ) -> Result<BundleArchives, String> {
         let epoch = self.epoch_in_role(names, is_standby);
         if epoch.is_none() {
             return Err("the volume is being moved or promoted".to_owned());
         }
         if is_standby {
-            let group = self.find_assignment(names);
+            let bundle = self.find_assignment(names);
             let has_older_members =
-                group.as_ref().is_some_and(|group| !group.older_members.is_empty());
-            // The writer is asked for a comparison by the name of the group's first volume.
-            let all = group.as_ref().map_or_else(|| names.to_vec(), VolumeAssignment::names);
-            let max_lag = group.map(|group| group.policy).unwrap_or_default().max_lag();
+                bundle.as_ref().is_some_and(|bundle| !bundle.older_members.is_empty());
+            // The writer is asked for a comparison by the name of the bundle's first volume.
+            let all = bundle.as_ref().map_or_else(|| names.to_vec(), VolumeAssignment::names);
+            let max_lag = bundle.map(|bundle| bundle.policy).unwrap_or_default().max_lag();
             let moment = choose_moment(began, since_boot(), has_older_members);
             wait_until_caught_up(&self.status, &all, moment, max_lag).await?;
         }
         let was_empty = self.are_empty(names).await?;
         let (sender, mut events) = mpsc::channel(QUEUED_CHUNKS);
         let (lender, files) = (form != VolumeForm::Archive).then(|| mpsc::channel(1)).unzip();
-        let (admin, group) = (Arc::clone(self), names.to_vec());
+        let (admin, bundle) = (Arc::clone(self), names.to_vec());
         let export = spawn_task(async move {
-            admin.export(&group, Purpose::Backup(form), &sender, lender).await
+            admin.export(&bundle, Purpose::Backup(form), &sender, lender).await
         });
         // The first event follows the snapshot.
         let first = events.recv().await;
@@ -158,7 +158,7 @@ impl VolumeAdmin {
             return Err("the volume was moved or replaced during the snapshot".to_owned());
         }
         let is_empty = was_empty || self.are_empty(names).await?;
-        Ok(GroupArchives {
+        Ok(BundleArchives {
             is_empty,
             has_changed: false,
             names: Vec::from(names).into_iter(),
@@ -169,7 +169,7 @@ impl VolumeAdmin {
         })
     }
 
-    /// The group's term, if this host has the expected role in it.
+    /// The bundle's term, if this host has the expected role in it.
     fn epoch_in_role(&self, names: &[String], is_standby: bool) -> Option<u64> {
         let assignment = self.find_assignment(names)?;
         let has_role = match assignment.role {
@@ -180,7 +180,7 @@ impl VolumeAdmin {
         has_role.then_some(assignment.epoch)
     }
 
-    /// The assignment of the group that has all these volumes. It may have others, which are not backed up to the target.
+    /// The assignment of the bundle that has all these volumes. It may have others, which are not backed up to the target.
     fn find_assignment(&self, names: &[String]) -> Option<VolumeAssignment> {
         let assignments = self.assignments.borrow();
         let has_all = |assignment: &&VolumeAssignment| {

@@ -73,7 +73,7 @@ struct Export {
 }
 
 impl VolumeAdmin {
-    /// Exports one volume, or those of a replication group. Each archive begins with [`Status::Ready`]. Returns their total length.
+    /// Exports one volume, or those of a bundle. Each archive begins with [`Status::Ready`]. Returns their total length.
     pub(super) async fn export(
         self: Arc<Self>,
         names: &[String],
@@ -153,20 +153,20 @@ impl VolumeAdmin {
     async fn pause_rounds(&self, volume: &str) -> Option<oneshot::Sender<()>> {
         let mut assignments = self.assignments.clone();
         let all = Arc::clone(&assignments.borrow());
-        let (first, group) = all
+        let (first, bundle) = all
             .iter()
-            .find(|(_, group)| group.volumes.iter().any(|member| member.name == volume))?;
-        let (first, role) = (first.clone(), group.role.clone());
+            .find(|(_, bundle)| bundle.volumes.iter().any(|member| member.name == volume))?;
+        let (first, role) = (first.clone(), bundle.role.clone());
         if !matches!(role, VolumeRole::Secondary { .. }) {
             return None;
         }
-        let limit = Duration::from_millis(group.policy.max_lag().0 / 2).min(MAX_PAUSE);
-        let guard = timeout(limit, self.disks.lock(&group.names())).await.ok()?;
+        let limit = Duration::from_millis(bundle.policy.max_lag().0 / 2).min(MAX_PAUSE);
+        let guard = timeout(limit, self.disks.lock(&bundle.names())).await.ok()?;
         let (pause, dropped) = oneshot::channel();
         spawn_task(async move {
             let started = Instant::now();
-            let role_changed =
-                assignments.wait_for(|all| all.get(&first).is_none_or(|group| group.role != role));
+            let role_changed = assignments
+                .wait_for(|all| all.get(&first).is_none_or(|bundle| bundle.role != role));
             tokio::select! {
                 _ = timeout(limit, dropped) => {}
                 _ = role_changed => {}

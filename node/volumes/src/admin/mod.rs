@@ -9,7 +9,7 @@
 //! | `compaction` | moves conflict copies out of their images |
 //! | `export`, `restore` | back up, import and promote on this host |
 //! | `usage` | reports this host's volumes, and containers outside the cluster that write them |
-//! | `backup` | reads a replication group for a scheduled backup |
+//! | `backup` | reads a bundle for a scheduled backup |
 //! | `pinned` | reads local volumes and the host's directories for a scheduled backup |
 //! | `operations`, `transfers`, `messages` | run exports, imports and promotions on another host |
 
@@ -41,7 +41,7 @@ use shoal_system::lock::locked;
 use shoal_system::task::spawn_blocking;
 use tokio::sync::{Notify, mpsc, watch};
 
-pub use self::backup::{ArchivePart, GroupArchives, VolumeFiles, VolumeForm};
+pub use self::backup::{ArchivePart, BundleArchives, VolumeFiles, VolumeForm};
 pub use self::messages::{Failure, FailureKind, Operation, TAG};
 pub use self::pinned::PinnedFiles;
 pub use self::transfers::Incoming;

@@ -17,7 +17,7 @@ use crate::{Anchor, SharedStatus, disk_space, wait_on};
 /// What a blocking thread needs to apply a first round to a former writer's data.
 pub(crate) struct ConflictKeeper {
     volumes: Vec<String>,
-    group: Vec<Dirs>,
+    bundle: Vec<Dirs>,
     anchor: Anchor,
     disks: Arc<Disks>,
     status: SharedStatus,
@@ -34,7 +34,7 @@ impl LocalVolumes {
     ) -> Result<ConflictKeeper, Failure> {
         Ok(ConflictKeeper {
             volumes: volumes.to_vec(),
-            group: self.group_dirs(volumes, None).await?,
+            bundle: self.bundle_dirs(volumes, None).await?,
             anchor: self.anchor.clone(),
             disks: Arc::clone(&self.disks),
             status: self.status.clone(),
@@ -46,7 +46,7 @@ impl LocalVolumes {
 }
 
 impl ConflictKeeper {
-    /// The caller must hold the group's lock. A failure that leaves the volumes untouched leaves no conflict copy either.
+    /// The caller must hold the bundle's lock. A failure that leaves the volumes untouched leaves no conflict copy either.
     pub(crate) fn keep_and_apply(
         &self,
         target: &mut Target,
@@ -58,7 +58,7 @@ impl ConflictKeeper {
             max_growth: &disk_space::available_for_growth,
             is_cancelled: &|| self.cancelled.is_cancelled(),
         };
-        let round = DivergentRound::receive(&self.group, from, limits).inspect_err(|error| {
+        let round = DivergentRound::receive(&self.bundle, from, limits).inspect_err(|error| {
             warn!(volumes = ?self.volumes, %error, "cannot reuse the local data for a standby copy");
         })?;
         let _listing = self.disks.listing.blocking_lock();
@@ -70,7 +70,7 @@ impl ConflictKeeper {
         // Content that a crash has cut off is no damage of a standby copy.
         target.take_repair();
         if let Err(error) = &applied
-            && DivergentRound::has_left_untouched(&self.group)
+            && DivergentRound::has_left_untouched(&self.bundle)
         {
             warn!(volumes = ?self.volumes, %error, "cannot reuse the local data for a standby copy");
             conflicts.into_iter().for_each(|conflict| self.remove(conflict));
@@ -88,7 +88,7 @@ impl ConflictKeeper {
         round: &DivergentRound,
         conflicts: &mut Vec<String>,
     ) -> Result<(), Error> {
-        for ((volume, dirs), extent) in self.volumes.iter().zip(&self.group).zip(round.extents()) {
+        for ((volume, dirs), extent) in self.volumes.iter().zip(&self.bundle).zip(round.extents()) {
             let Some(extent) = *extent else { continue };
             let failed = |reason: String| Error::File {
                 action: "make a conflict copy of",

@@ -209,19 +209,19 @@ async fn a_copy_that_has_changed_since_the_decision_is_not_removed() {
 }
 
 #[tokio::test]
-async fn the_removal_of_a_group_continues_after_an_interruption_and_spares_a_new_volume() {
-    let (engine, group) = (engine_with("rows").await, ["db".to_owned(), "log".to_owned()]);
+async fn the_removal_of_a_bundle_continues_after_an_interruption_and_spares_a_new_volume() {
+    let (engine, bundle) = (engine_with("rows").await, ["db".to_owned(), "log".to_owned()]);
     engine.create("log", "lines");
     engine.add_container("log", false);
-    let before = engine.local.inspect(&group).await.unwrap().fingerprints();
-    assert!(engine.local.remove(&group, &before).await.is_err());
+    let before = engine.local.inspect(&bundle).await.unwrap().fingerprints();
+    assert!(engine.local.remove(&bundle, &before).await.is_err());
     assert_eq!(engine.volumes(), ["log"]);
     engine.remove_containers();
-    let after = engine.local.inspect(&group).await.unwrap().fingerprints();
-    engine.local.remove(&group, &after).await.unwrap();
+    let after = engine.local.inspect(&bundle).await.unwrap().fingerprints();
+    engine.local.remove(&bundle, &after).await.unwrap();
     assert!(engine.volumes().is_empty());
     engine.create("log", "other lines");
-    assert!(engine.local.remove(&group, &after).await.is_err());
+    assert!(engine.local.remove(&bundle, &after).await.is_err());
     assert_eq!(engine.volumes(), ["log"]);
 }
 
@@ -229,11 +229,11 @@ async fn the_removal_of_a_group_continues_after_an_interruption_and_spares_a_new
 async fn a_missing_volume_is_created_only_on_request() {
     let engine = engine_with("data").await;
     fs::remove_dir_all(engine.root().join("db")).unwrap();
-    for group in [db(), ["other".to_owned()]] {
-        assert!(engine.local.mark_written(&group, 6, None, false).await.is_err());
-        assert!(!engine.local.inspect(&group).await.unwrap().volumes[0].exists);
-        engine.local.mark_written(&group, 6, Some(Labels::new()), false).await.unwrap();
-        assert!(engine.local.inspect(&group).await.unwrap().volumes[0].exists);
+    for bundle in [db(), ["other".to_owned()]] {
+        assert!(engine.local.mark_written(&bundle, 6, None, false).await.is_err());
+        assert!(!engine.local.inspect(&bundle).await.unwrap().volumes[0].exists);
+        engine.local.mark_written(&bundle, 6, Some(Labels::new()), false).await.unwrap();
+        assert!(engine.local.inspect(&bundle).await.unwrap().volumes[0].exists);
     }
 }
 

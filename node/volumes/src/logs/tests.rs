@@ -1,7 +1,7 @@
 //! The log of a standby copy, as the driver's jobs and its timer see it.
 
 use membership::id::NodeId;
-use shoal_model::io::volumes::{GroupVolume, VolumeAssignment, VolumeMark};
+use shoal_model::io::volumes::{BundleVolume, VolumeAssignment, VolumeMark};
 use shoal_volume_sync::{Original, Position};
 use tokio::sync::watch;
 
@@ -86,7 +86,7 @@ async fn only_a_standby_logs_and_only_if_no_other_needs_its_snapshots() {
     let engine = standby().await;
     let logs = |role, size, has_several_standbys| {
         let assignment = VolumeAssignment {
-            volumes: vec![GroupVolume { name: "db".into(), history: Default::default(), size }],
+            volumes: vec![BundleVolume { name: "db".into(), history: Default::default(), size }],
             epoch: 1,
             role,
             copied: true,

@@ -67,9 +67,9 @@ impl Conversion {
     }
 }
 
-fn is_sized_standby(group: &VolumeAssignment) -> bool {
-    matches!(group.role, VolumeRole::Secondary { .. })
-        && group.volumes.iter().any(|volume| volume.size.is_some())
+fn is_sized_standby(bundle: &VolumeAssignment) -> bool {
+    matches!(bundle.role, VolumeRole::Secondary { .. })
+        && bundle.volumes.iter().any(|volume| volume.size.is_some())
 }
 
 /// Whether the volume is a plain directory without files or a mark.
@@ -110,8 +110,8 @@ impl SizedVolumes {
         while assignments.wait_for(|all| all.values().any(is_sized_standby)).await.is_ok() {
             retries.retain(|_, at| *at > Instant::now());
             let all = Arc::clone(&assignments.borrow());
-            for group in Vec::from_iter(all.values().filter(|group| is_sized_standby(group))) {
-                for volume in &group.volumes {
+            for bundle in Vec::from_iter(all.values().filter(|bundle| is_sized_standby(bundle))) {
+                for volume in &bundle.volumes {
                     let (Some(size), Some(image)) = (volume.size, self.image_of(&volume.name))
                     else {
                         continue;
@@ -124,7 +124,7 @@ impl SizedVolumes {
                         continue;
                     }
                     let conversion =
-                        self.convert(group, &volume.name, &image, size, assignments.clone());
+                        self.convert(bundle, &volume.name, &image, size, assignments.clone());
                     self.record_result(&volume.name, Box::pin(conversion).await);
                     retries.insert(
                         key,
@@ -139,7 +139,7 @@ impl SizedVolumes {
     /// The copy stays usable and keeps its stream, and a failover interrupts the conversion.
     async fn convert(
         &self,
-        group: &VolumeAssignment,
+        bundle: &VolumeAssignment,
         volume: &str,
         image: &Image,
         size: u64,
@@ -158,8 +158,8 @@ impl SizedVolumes {
         let has_ended = |all: &Arc<VolumeAssignments>| {
             !all.values().any(|current| {
                 is_sized_standby(current)
-                    && current.role == group.role
-                    && current.names() == group.names()
+                    && current.role == bundle.role
+                    && current.names() == bundle.names()
             })
         };
         let interrupted = || io::Error::other("its conversion was interrupted");
@@ -167,7 +167,7 @@ impl SizedVolumes {
             started = Conversion::start(image, draft) => started?,
             _ = assignments.wait_for(has_ended) => return Err(interrupted()),
         };
-        let mut target = self.disks.lock(&group.names()).await;
+        let mut target = self.disks.lock(&bundle.names()).await;
         if Copy::has_catch_up(&plain) {
             *target = None;
         }

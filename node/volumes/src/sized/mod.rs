@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use shoal_model::io::volumes::{GroupVolume, VolumeAssignment, VolumeRole};
+use shoal_model::io::volumes::{BundleVolume, VolumeAssignment, VolumeRole};
 use shoal_model::spec::volume_size::SIZE;
 use shoal_model::units::format_size;
 use shoal_system::lock::locked;
@@ -53,7 +53,7 @@ pub(crate) struct SizedVolumes {
 /// Returns the size that the volume's services ask for.
 pub(crate) fn size_of(assignments: &AssignmentWatch, name: &str) -> Option<u64> {
     let all = assignments.borrow();
-    all.values().flat_map(|group| &group.volumes).find(|volume| volume.name == name)?.size
+    all.values().flat_map(|bundle| &bundle.volumes).find(|volume| volume.name == name)?.size
 }
 
 impl SizedVolumes {
@@ -84,25 +84,25 @@ impl SizedVolumes {
     pub(crate) async fn maintain(&self, mut assignments: AssignmentWatch) {
         loop {
             let all = Arc::clone(&assignments.borrow());
-            let is_kept = |group: &&VolumeAssignment| {
-                !matches!(group.role, VolumeRole::Idle { .. } | VolumeRole::Removed)
+            let is_kept = |bundle: &&VolumeAssignment| {
+                !matches!(bundle.role, VolumeRole::Idle { .. } | VolumeRole::Removed)
             };
             let kept = Vec::from_iter(all.values().filter(is_kept));
             let mut warnings = Vec::new();
-            for group in &kept {
-                for volume in &group.volumes {
+            for bundle in &kept {
+                for volume in &bundle.volumes {
                     let image =
                         self.image_of(&volume.name).filter(|image| image.device().is_some());
                     let usage = image.and_then(|image| Usage::read(&image).ok());
-                    let is_standby = matches!(group.role, VolumeRole::Secondary { .. });
+                    let is_standby = matches!(bundle.role, VolumeRole::Secondary { .. });
                     let problem = usage.and_then(|usage| usage.write_problem(is_standby));
                     self.status.set_image_problem(&volume.name, problem);
-                    let problem = self.check(volume, group).await;
+                    let problem = self.check(volume, bundle).await;
                     warnings.extend(problem.map(|text| format!("volume {}: {text}", volume.name)));
                 }
             }
             self.problems.set("sized volumes", warnings);
-            let names = Vec::from_iter(kept.iter().flat_map(|group| group.names()));
+            let names = Vec::from_iter(kept.iter().flat_map(|bundle| bundle.names()));
             // During an import, this host has no role for the volume yet.
             let known = Vec::from_iter(all.values().flat_map(VolumeAssignment::names));
             locked(&self.failures).retain(|name, _| known.contains(name));
@@ -114,8 +114,8 @@ impl SizedVolumes {
         }
     }
 
-    async fn check(&self, volume: &GroupVolume, group: &VolumeAssignment) -> Option<String> {
-        let role = &group.role;
+    async fn check(&self, volume: &BundleVolume, bundle: &VolumeAssignment) -> Option<String> {
+        let role = &bundle.role;
         let image = self.image_of(&volume.name).filter(|image| image.dir.exists())?;
         let is_standby = matches!(role, VolumeRole::Secondary { .. });
         if image.exists()
@@ -138,7 +138,7 @@ impl SizedVolumes {
         let is_writer = matches!(role, VolumeRole::Primary { .. });
         if volume.size.is_none() {
             return if is_writer {
-                self.suggest_size(&volume.name, group.policy.max_freeze())
+                self.suggest_size(&volume.name, bundle.policy.max_freeze())
             } else {
                 None
             };

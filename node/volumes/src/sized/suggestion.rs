@@ -18,7 +18,7 @@ impl RecentFreezes {
     fn record(&mut self, snapshot: Snapshot, limit: Millis) {
         let frozen = match snapshot {
             Snapshot::Taken { frozen } => frozen,
-            // The plain volumes of a group that has sized ones too.
+            // The plain volumes of a bundle that has sized ones too.
             Snapshot::Captured { frozen, .. } if frozen > Millis::ZERO => frozen,
             Snapshot::TooLarge => limit,
             _ => return,

@@ -1,4 +1,4 @@
-//! The sending jobs for a group in which some volumes have snapshots, and the others are scanned.
+//! The sending jobs for a bundle in which some volumes have snapshots, and the others are scanned.
 
 use std::io::Write;
 use std::path::PathBuf;

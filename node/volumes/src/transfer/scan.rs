@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use shoal_replication::{Failure, Snapshot};
-use shoal_volume_sync::{Bases, Dirs, Error, FreezeError, Frozen, GroupDifference, Source};
+use shoal_volume_sync::{Bases, BundleDifference, Dirs, Error, FreezeError, Frozen, Source};
 
 use crate::{SharedFreezer, failure, millis};
 
@@ -70,7 +70,7 @@ pub(super) struct ScanSender {
     pub(super) source: Source,
     method: MethodCheck,
     /// The snapshot that is waiting to be sent.
-    pub(super) round: Option<(Vec<u8>, GroupDifference)>,
+    pub(super) round: Option<(Vec<u8>, BundleDifference)>,
 }
 
 impl ScanSender {

@@ -64,7 +64,7 @@ fn is_copied(truth: &GroundTruth, host: HostIx, volume: &str, entry: Entry) -> b
 }
 
 /// The simulator's databases have a volume for their data, and may have one for their log.
-fn group_of(volume: &str) -> &str {
+fn bundle_of(volume: &str) -> &str {
     volume.trim_end_matches("-log")
 }
 
@@ -127,10 +127,10 @@ impl Shutdowns {
                 writer.handed_over = writer.handed_over.or(last.copied());
             }
             (VolumeChange::TakenOver, _) => _ = self.writers.remove(volume),
-            // A group is sent as a whole, so the rest of it cannot be handed over either.
+            // A bundle is sent as a whole, so the rest of it cannot be handed over either.
             (VolumeChange::Deleted, _) if is_shutting_down => {
                 self.writers.retain(|name, writer| {
-                    writer.host != host || group_of(name) != group_of(volume)
+                    writer.host != host || bundle_of(name) != bundle_of(volume)
                 });
             }
             _ => {}

@@ -41,8 +41,9 @@ impl World {
 
     pub(super) fn observe_bundled_write(&mut self, ix: HostIx, volume: &str) {
         let Some(process) = &self.hosts[ix.i()].process else { return };
-        let groups = process.volumes.assignments.values().filter(|group| group.volumes.len() > 1);
-        let mut names = groups.map(|group| group.names());
+        let bundles =
+            process.volumes.assignments.values().filter(|bundle| bundle.volumes.len() > 1);
+        let mut names = bundles.map(|bundle| bundle.names());
         if let Some(mut with) = names.find(|names| names.iter().any(|name| name == volume)) {
             with.retain(|name| name != volume);
             self.observe_bundle(ix, volume, BundleEvent::Wrote { with });

@@ -14,7 +14,7 @@ use crate::models::links::HostIx;
 const HEARTBEAT: Frame = Frame::Response(Response::Heartbeat(None));
 
 impl World {
-    /// Whether the host keeps a cache for the group.
+    /// Whether the host keeps a cache for the bundle.
     pub(super) fn has_hash_cache(&mut self, ix: HostIx, volumes: &[String]) -> bool {
         self.uses_hash_caches && !self.has_small_volumes && !self.is_sized(ix, volumes)
     }

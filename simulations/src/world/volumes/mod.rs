@@ -74,8 +74,8 @@ pub enum VolumeBug {
     SkipsVerification,
     /// The reread ahead of a planned move takes its time, and finds nothing.
     RereadsNothing,
-    /// The second volume of a group is one entry behind the first in rounds that are sent while a container writes.
-    SendsInconsistentGroups,
+    /// The second volume of a bundle is one entry behind the first in rounds that are sent while a container writes.
+    SendsInconsistentBundles,
     /// A catch-up is written into the copy.
     CatchesUpInPlace,
     /// The state machine is not told that a volume waits for its host.
@@ -308,19 +308,19 @@ impl World {
         self.replicate(ix, |replicator, now| replicator.finish(now, id, result));
     }
 
-    fn report(&mut self, ix: HostIx, id: JobId, group: &[String], report: VolumeReport) {
+    fn report(&mut self, ix: HostIx, id: JobId, bundle: &[String], report: VolumeReport) {
         if let Some(running) = self.driver(ix).and_then(|driver| driver.jobs.get_mut(&id)) {
             running.sent = true;
         }
         self.log(format_args!("{ix} reports {report:?}"));
         if let VolumeReport::Verified { volume, .. } = &report {
             self.observe_scrubs(ix, volume);
-            self.note_approved_move(ix, group);
+            self.note_approved_move(ix, bundle);
         }
         if let VolumeReport::Ready { volumes, epoch, task, after, origin, .. } = &report {
             self.observe_waiting_term(ix, &volumes[0]);
             let others = self.hosts.iter().map(|host| host.ix).filter(|other| *other != ix);
-            // A first transfer is read while the container writes, and a group is usable only as a whole.
+            // A first transfer is read while the container writes, and a bundle is usable only as a whole.
             let is_incomplete = |other: &HostIx| {
                 let is_modified = |volume: &Volume| {
                     !volume.own && volume.seal.is_some_and(|seal| seal != volume.fingerprint)

@@ -26,7 +26,7 @@ impl World {
         if self.reuses_data { MIN_PARTIAL_BYTES } else { 0 }
     }
 
-    /// Keeps the entries that a first round is about to overwrite. A group's first volume gets a partial copy, and the others whole ones.
+    /// Keeps the entries that a first round is about to overwrite. A bundle's first volume gets a partial copy, and the others whole ones.
     pub(super) fn keep_overwritten(
         &mut self,
         ix: HostIx,

@@ -42,14 +42,14 @@ impl SnapshotStream {
 }
 
 impl World {
-    /// Whether every volume of a group has a size.
+    /// Whether every volume of a bundle has a size.
     pub(super) fn is_sized(&mut self, ix: HostIx, volumes: &[String]) -> bool {
         let assignment = self.driver(ix).and_then(|driver| driver.assignments.get(&volumes[0]));
         assignment
             .is_some_and(|assignment| assignment.volumes.iter().all(|volume| volume.size.is_some()))
     }
 
-    /// Returns the host's snapshots of a group, or `None` if it has to scan the volumes.
+    /// Returns the host's snapshots of a bundle, or `None` if it has to scan the volumes.
     pub(super) fn find_bases(&mut self, ix: HostIx, volumes: &[String]) -> Option<Vec<Entry>> {
         if !self.is_sized(ix, volumes) || self.free_space(ix) == 0 {
             return None;

@@ -1,4 +1,4 @@
-//! Reports to the checks what standbys do and claim. Each event concerns the first volume of a group.
+//! Reports to the checks what standbys do and claim. Each event concerns the first volume of a bundle.
 
 use membership::id::NodeId;
 use membership::time::Millis;

@@ -389,7 +389,7 @@ impl World {
         if current.iter().any(|volume| volume.is_damaged) && bug != Some(VolumeBug::ForgetsDamage) {
             return Err("the volume is damaged".into());
         }
-        if bug == Some(VolumeBug::SendsInconsistentGroups) && expected.is_none() {
+        if bug == Some(VolumeBug::SendsInconsistentBundles) && expected.is_none() {
             current
                 .iter_mut()
                 .skip(1)

@@ -55,7 +55,7 @@ pub(super) enum Tag {
     ScaledDown,
     ServiceRemoved,
     Fenced,
-    // Its volumes. `Second` is the second volume of a group.
+    // Its volumes. `Second` is the second volume of a bundle.
     Write,
     Receive,
     Promote,

@@ -93,7 +93,7 @@ pub(super) fn plan_holds(
             backup.streams.iter().filter(|stream| seen.insert((stream.kind, stream.name.clone())))
         {
             let name = &stream.name;
-            match (stream.kind, saved.groups.get(name)) {
+            match (stream.kind, saved.bundles.get(name)) {
                 (StreamKind::State, _) => {}
                 (StreamKind::Dump, _) => notes.push(format!(
                     "dump {name} is not loaded: get it with `shoal backup fetch --dump {name}`"
@@ -111,8 +111,8 @@ pub(super) fn plan_holds(
                 (StreamKind::Volume, None) => notes.push(format!(
                     "warning: volume {name} has a backup, but the cluster state does not list it. If you need it, run `shoal volume restore {name}`"
                 )),
-                (StreamKind::Volume, Some(group)) => {
-                    match find_problem(listing, backup, group, until) {
+                (StreamKind::Volume, Some(bundle)) => {
+                    match find_problem(listing, backup, bundle, until) {
                         Some(problem) => notes.push(format!(
                             "warning: the services of volume {name} will stay held, because {} {problem}",
                             describe_backup(backup)
@@ -129,7 +129,7 @@ pub(super) fn plan_holds(
 fn find_problem(
     listing: &Listing,
     backup: &Manifest,
-    group: &BTreeSet<String>,
+    bundle: &BTreeSet<String>,
     until: Wall,
 ) -> Option<String> {
     if until.0.saturating_sub(backup.taken.0) > MAX_AGE_DAYS * 86_400_000 {
@@ -141,7 +141,7 @@ fn find_problem(
     if let Some(larger) = source::find_larger_predecessor(listing, backup) {
         return Some(format!("is much smaller than {}", describe_backup(larger)));
     }
-    let other = group.iter().find(|name| backup.find(StreamKind::Volume, name).is_none())?;
+    let other = bundle.iter().find(|name| backup.find(StreamKind::Volume, name).is_none())?;
     Some(format!("lacks volume {other} of the same bundle"))
 }
 
@@ -166,11 +166,11 @@ mod tests {
     }
 
     /// Whether a restore to day 10 starts the service of the volume `data`.
-    fn starts(backups: &[Manifest], group: &[&str]) -> bool {
+    fn starts(backups: &[Manifest], bundle: &[&str]) -> bool {
         let listing = Listing { backups: backups.to_vec(), ..Listing::default() };
-        let group = group.iter().map(ToString::to_string).collect();
-        let groups = [("data".to_owned(), group)].into();
-        let saved = RestoreProgress { groups, ..RestoreProgress::default() };
+        let bundle = bundle.iter().map(ToString::to_string).collect();
+        let bundles = [("data".to_owned(), bundle)].into();
+        let saved = RestoreProgress { bundles, ..RestoreProgress::default() };
         plan_holds(&listing, &saved, Wall(10 * DAY), false).0.volumes.contains("data")
     }
 
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_of_part_of_a_group_keeps_its_service_held() {
+    fn a_backup_of_part_of_a_bundle_keeps_its_service_held() {
         assert!(!starts(&[backup(10, false)], &["data", "wal"]));
     }
 

@@ -21,7 +21,7 @@ use crate::exit::{Failure, Outcome};
 /// A volume is compared with the names of at least this many slots.
 const MIN_SEARCHED_SLOTS: u64 = 64;
 
-/// A volume, and a backup that has its whole group.
+/// A volume, and a backup that has its whole bundle.
 pub(super) struct Request<'a> {
     volume: &'a str,
     at: Option<Wall>,
@@ -30,7 +30,7 @@ pub(super) struct Request<'a> {
     /// The volumes in the backup.
     pub(super) saved: BTreeSet<String>,
     /// The volumes that must be restored together with this one, including itself.
-    pub(super) group: BTreeSet<String>,
+    pub(super) bundle: BTreeSet<String>,
     /// The other volumes of its bundle, which only a label joins to those.
     rest: BTreeSet<String>,
     /// The volumes that may lack their data after the restore of the cluster.
@@ -67,19 +67,19 @@ impl<'a> Request<'a> {
         let saved = BTreeSet::from_iter(names.filter(|name| !is_directory(name)));
         // Pinned data is no bundle, so a backup from before a volume was added to it is still usable.
         let is_pinned = find_owner(specs, volume).is_some();
-        let bundle = match progress.groups.get(volume) {
-            Some(group) if is_pinned => &(group & &saved),
-            group => group.unwrap_or(&saved),
+        let whole = match progress.bundles.get(volume) {
+            Some(bundle) if is_pinned => &(bundle & &saved),
+            bundle => bundle.unwrap_or(&saved),
         };
-        let group = select_tied(volume, bundle, specs, &progress.pending);
-        let rest = bundle - &group;
-        if let Some(other) = group.difference(&saved).next() {
+        let bundle = select_tied(volume, whole, specs, &progress.pending);
+        let rest = whole - &bundle;
+        if let Some(other) = bundle.difference(&saved).next() {
             return Err(Failure::failed(format!(
                 "volume {volume} is backed up together with {other}, which {} lacks. Nothing was changed. To restore {volume} alone, pipe `shoal backup fetch {volume}` into `shoal volume import {volume}`. `shoal restore --stack` takes each volume from its latest backup",
                 describe_backup(backup)
             )));
         }
-        Ok(Self { volume, at, listing, backup, saved, group, rest, pending: &progress.pending })
+        Ok(Self { volume, at, listing, backup, saved, bundle, rest, pending: &progress.pending })
     }
 }
 
@@ -145,7 +145,7 @@ impl<'a> Plan<'a> {
                 ));
             } else if request.rest.contains(name) {
                 continue;
-            } else if !request.group.contains(name)
+            } else if !request.bundle.contains(name)
                 && !users.is_empty()
                 && users.is_disjoint(&cluster.services_of(volume))
             {
@@ -208,7 +208,7 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Returns the host of a service's pinned volumes, if several were imported before. They then form a group, and the import of one
+/// Returns the host of a service's pinned volumes, if several were imported before. They then form a bundle, and the import of one
 /// would wait for the others on that host.
 pub(super) fn find_shared_writer<'a>(
     volume: &str,
@@ -375,10 +375,11 @@ mod tests {
     }
 
     /// Returns the volumes and the services of a restore of `data` from one backup of the volumes `saved`.
-    fn restore(saved: &[&str], group: &[&str], cluster: &Cluster) -> Result<String, Failure> {
+    fn restore(saved: &[&str], bundle: &[&str], cluster: &Cluster) -> Result<String, Failure> {
         let listing = listing(saved);
-        let groups = [("data".to_owned(), group.iter().map(ToString::to_string).collect())].into();
-        let progress = RestoreProgress { groups, ..RestoreProgress::default() };
+        let bundles =
+            [("data".to_owned(), bundle.iter().map(ToString::to_string).collect())].into();
+        let progress = RestoreProgress { bundles, ..RestoreProgress::default() };
         let request =
             Request::new("data", None, &listing, &listing.backups[0], &progress, &cluster.specs)?;
         let (plan, mut notes) = Plan::select(&request, cluster);
@@ -388,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_that_lacks_a_volume_of_the_group_is_refused() {
+    fn a_backup_that_lacks_a_volume_of_the_bundle_is_refused() {
         let failure = restore(&["data"], &["data", "wal"], &Cluster::default()).unwrap_err();
         assert!(failure.message.contains("is backed up together with wal"), "{failure}");
     }

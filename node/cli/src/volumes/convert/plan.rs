@@ -1,4 +1,4 @@
-//! Proposes the sizes of a group's volumes, and checks that its service and its hosts allow the conversion.
+//! Proposes the sizes of a bundle's volumes, and checks that its service and its hosts allow the conversion.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use shoal_model::spec::{Mode, controller};
 use shoal_model::units::format_size;
 use shoal_wire::v1::Volume;
 
-use super::group::Group;
+use super::bundle::Bundle;
 use crate::client::docker::Service;
 
 const MIB: u64 = 1 << 20;
@@ -30,9 +30,9 @@ impl Plan {
     /// `size` is the one that the user has chosen for the volume `name`.
     ///
     /// # Errors
-    /// Says why the group cannot be converted.
+    /// Says why the bundle cannot be converted.
     pub(super) fn new(
-        group: &Group,
+        bundle: &Bundle,
         services: &[Service],
         name: &str,
         size: Option<u64>,
@@ -41,18 +41,18 @@ impl Plan {
             let chosen = if volume.name == name { size } else { None };
             Ok((volume.name.clone(), choose_size(volume, chosen)?))
         };
-        let sizes = group.volumes.iter().map(choose).collect::<Result<_, String>>()?;
-        let needs_move = !group.is_writer_converted();
+        let sizes = bundle.volumes.iter().map(choose).collect::<Result<_, String>>()?;
+        let needs_move = !bundle.is_writer_converted();
         let mut plan =
             Self { sizes, labels: BTreeMap::new(), compose_lines: Vec::new(), needs_move };
         if needs_move {
-            let owner = services.iter().find(|service| service.name() == group.owner);
-            check_owner(owner.ok_or_else(|| format!("service {} was removed", group.owner))?)?;
-            group.check_standbys()?;
+            let owner = services.iter().find(|service| service.name() == bundle.owner);
+            check_owner(owner.ok_or_else(|| format!("service {} was removed", bundle.owner))?)?;
+            bundle.check_standbys()?;
         }
-        plan.choose_labels(group, services)?;
+        plan.choose_labels(bundle, services)?;
         if plan.has_changes() {
-            group.holders().try_for_each(|host| plan.check_host(group, host))?;
+            bundle.holders().try_for_each(|host| plan.check_host(bundle, host))?;
         }
         Ok(plan)
     }
@@ -62,15 +62,15 @@ impl Plan {
     }
 
     /// The label goes on the owner, and on another service only for a volume that the owner does not mount. A job would run again.
-    fn choose_labels(&mut self, group: &Group, services: &[Service]) -> Result<(), String> {
+    fn choose_labels(&mut self, bundle: &Bundle, services: &[Service]) -> Result<(), String> {
         let mut bearers = BTreeMap::<&str, (&Service, bool)>::new();
-        for volume in &group.volumes {
+        for volume in &bundle.volumes {
             let users = services.iter().filter(|service| {
                 let fields = service.fields();
                 fields.mode.kind() == Mode::Replicated
                     && fields.task_template.volume_names().any(|name| name == volume.name)
             });
-            let Some(bearer) = users.min_by_key(|service| service.name() != group.owner) else {
+            let Some(bearer) = users.min_by_key(|service| service.name() != bundle.owner) else {
                 return Err(format!(
                     "volume {} is mounted only by a job, or through a template. {BY_HAND}",
                     volume.name
@@ -112,10 +112,10 @@ impl Plan {
         Vec::from_iter(sizes.map(entry)).join(",")
     }
 
-    fn check_host(&self, group: &Group, host: &str) -> Result<(), String> {
+    fn check_host(&self, bundle: &Bundle, host: &str) -> Result<(), String> {
         let (mut needed, mut available) = (0, u64::MAX);
-        for volume in &group.volumes {
-            let (image, size) = (group.image(host, &volume.name)?, self.sizes[&volume.name]);
+        for volume in &bundle.volumes {
+            let (image, size) = (bundle.image(host, &volume.name)?, self.sizes[&volume.name]);
             if let (Some(obstacle), false) = (&image.obstacle, image.exists) {
                 return Err(format!("{host} cannot keep a sized volume: {obstacle}"));
             }
@@ -134,8 +134,8 @@ impl Plan {
         Ok(())
     }
 
-    pub(super) fn describe(&self, group: &Group) -> Vec<String> {
-        let hosts = Vec::from_iter(group.holders()).join(", ");
+    pub(super) fn describe(&self, bundle: &Bundle) -> Vec<String> {
+        let hosts = Vec::from_iter(bundle.holders()).join(", ");
         let describe = |volume: &Volume| {
             let (name, size) = (&volume.name, format_size(self.sizes[&volume.name]));
             let data = super::super::size(volume.bytes);
@@ -143,13 +143,13 @@ impl Plan {
                 "Volume {name}, with {data} of data, gets an image of {size} on each of {hosts}."
             )
         };
-        let mut lines = Vec::from_iter(group.volumes.iter().map(describe));
+        let mut lines = Vec::from_iter(bundle.volumes.iter().map(describe));
         lines.push(
             "An image can grow, but not shrink, and writes fail when it is full. Commits are slower in it, and wear the disks more.".to_owned(),
         );
         if self.needs_move {
-            let services = Vec::from_iter(group.services.iter().map(String::as_str));
-            let (services, writer) = (services.join(", "), group.writer());
+            let services = Vec::from_iter(bundle.services.iter().map(String::as_str));
+            let (services, writer) = (services.join(", "), bundle.writer());
             lines.push(format!("These services stop once, to move off {writer}: {services}."));
         }
         lines

@@ -8,7 +8,7 @@ use crate::exit::Code;
 const GIB: u64 = 1 << 30;
 
 /// Plain volumes of 2.5 GiB each, which `shop_db` writes on h0. The standby is h1, and each host has 20 GiB to spare.
-fn group(names: &[&str]) -> Group {
+fn bundle(names: &[&str]) -> Bundle {
     let copy = StandbyCopy { host: "h1".into(), behind_ms: Some(5), ..StandbyCopy::default() };
     let volume = |name: &&str| Volume {
         name: (*name).into(),
@@ -23,7 +23,7 @@ fn group(names: &[&str]) -> Group {
     let usage = VolumeUsage { volumes, ..VolumeUsage::default() };
     let hosts =
         ["h0", "h1"].map(|host| HostVolumeUsage { host: host.into(), usage: Some(usage.clone()) });
-    Group {
+    Bundle {
         owner: "shop_db".into(),
         name: names[0].into(),
         services: ["shop_db".into()].into(),
@@ -32,12 +32,12 @@ fn group(names: &[&str]) -> Group {
     }
 }
 
-fn local(group: &mut Group, host: usize) -> &mut LocalVolume {
-    group.hosts[host].usage.as_mut().unwrap().volumes.get_mut("data").unwrap()
+fn local(bundle: &mut Bundle, host: usize) -> &mut LocalVolume {
+    bundle.hosts[host].usage.as_mut().unwrap().volumes.get_mut("data").unwrap()
 }
 
-fn image(group: &mut Group, host: usize) -> &mut ImageState {
-    local(group, host).image.as_mut().unwrap()
+fn image(bundle: &mut Bundle, host: usize) -> &mut ImageState {
+    local(bundle, host).image.as_mut().unwrap()
 }
 
 fn service(name: &str, volumes: &[&str]) -> Value {
@@ -51,8 +51,8 @@ fn service(name: &str, volumes: &[&str]) -> Value {
     }})
 }
 
-fn plan(group: &Group, services: &[Value], size: Option<u64>) -> Result<Plan, String> {
-    Plan::new(group, &Vec::from_iter(services.iter().map(parse::<Service>)), "data", size)
+fn plan(bundle: &Bundle, services: &[Value], size: Option<u64>) -> Result<Plan, String> {
+    Plan::new(bundle, &Vec::from_iter(services.iter().map(parse::<Service>)), "data", size)
 }
 
 fn labels(plan: &Plan) -> Vec<String> {
@@ -61,18 +61,18 @@ fn labels(plan: &Plan) -> Vec<String> {
 
 #[test]
 fn three_times_the_data_is_proposed_with_the_line_for_the_compose_file() {
-    let plan = plan(&group(&["data"]), &[service("shop_db", &["data"])], None).unwrap();
+    let plan = plan(&bundle(&["data"]), &[service("shop_db", &["data"])], None).unwrap();
     assert_eq!(labels(&plan), ["shop_db: 8g"]);
     assert!(plan.compose_lines[0].contains("services.db.deploy.labels"));
     assert_eq!(plan.compose_lines[1], "  shoal.copies.size: 8g");
 }
 
 #[test]
-fn each_volume_of_the_group_gets_a_size_through_the_owner_if_that_mounts_it() {
-    let mut group = group(&["data", "log", "uploads"]);
-    group.volumes[1].bytes = Some(0);
+fn each_volume_of_the_bundle_gets_a_size_through_the_owner_if_that_mounts_it() {
+    let mut bundle = bundle(&["data", "log", "uploads"]);
+    bundle.volumes[1].bytes = Some(0);
     let services = [service("shop_app", &["log", "uploads"]), service("shop_db", &["data", "log"])];
-    let plan = plan(&group, &services, Some(11 * GIB / 2)).unwrap();
+    let plan = plan(&bundle, &services, Some(11 * GIB / 2)).unwrap();
     assert_eq!(labels(&plan), ["shop_app: log=1g,uploads=8g", "shop_db: data=5632m,log=1g"]);
 }
 
@@ -84,64 +84,64 @@ fn the_plain_volume_of_another_service_stays_plain() {
         ..Volume::default()
     };
     let others = [volume("shop_db", None), volume("shop_app", None), volume("shop_app", Some(GIB))];
-    let is_converted = |other| group::is_converted_with(&other, &volume("shop_db", None));
+    let is_converted = |other| bundle::is_converted_with(&other, &volume("shop_db", None));
     assert_eq!(others.map(is_converted), [true, false, true]);
 }
 
 #[test]
 fn a_second_run_keeps_the_size_and_does_not_count_the_space_of_a_draft_twice() {
-    let (mut group, services) = (group(&["data"]), [service("shop_db", &["data"])]);
-    group.volumes[0].size_bytes = Some(6 * GIB);
-    *image(&mut group, 1) = ImageState { is_converting: true, ..ImageState::default() };
-    let again = plan(&group, &services, None).unwrap();
+    let (mut bundle, services) = (bundle(&["data"]), [service("shop_db", &["data"])]);
+    bundle.volumes[0].size_bytes = Some(6 * GIB);
+    *image(&mut bundle, 1) = ImageState { is_converting: true, ..ImageState::default() };
+    let again = plan(&bundle, &services, None).unwrap();
     assert!(again.labels.is_empty() && again.has_changes());
-    assert!(plan(&group, &services, Some(5 * GIB)).unwrap_err().contains("cannot shrink"));
-    image(&mut group, 0).exists = true;
-    assert!(!plan(&group, &services, Some(6 * GIB)).unwrap().has_changes());
+    assert!(plan(&bundle, &services, Some(5 * GIB)).unwrap_err().contains("cannot shrink"));
+    image(&mut bundle, 0).exists = true;
+    assert!(!plan(&bundle, &services, Some(6 * GIB)).unwrap().has_changes());
 }
 
 #[test]
 fn whatever_would_stop_the_conversion_is_refused_before_it_begins() {
-    type Change = fn(&mut Group, &mut Value);
+    type Change = fn(&mut Bundle, &mut Value);
     let cases: [(Change, &str); 11] = [
-        (|group, _| image(group, 0).obstacle = Some("no btrfs".into()), "h0 cannot keep"),
-        (|group, _| image(group, 1).available_bytes = 7 * GIB, "h1 needs 8 GiB"),
-        (|group, _| local(group, 1).image = None, "h1 runs an older shoal"),
-        (|group, _| group.hosts[0].usage = None, "h0 does not respond"),
-        (|group, _| group.volumes[0].copies.clear(), "no standby copy"),
-        (|group, _| group.volumes[0].copies[0].behind_ms = None, "h1 is not in sync"),
-        (|group, _| group.volumes[0].bytes = None, "not been measured"),
+        (|bundle, _| image(bundle, 0).obstacle = Some("no btrfs".into()), "h0 cannot keep"),
+        (|bundle, _| image(bundle, 1).available_bytes = 7 * GIB, "h1 needs 8 GiB"),
+        (|bundle, _| local(bundle, 1).image = None, "h1 runs an older shoal"),
+        (|bundle, _| bundle.hosts[0].usage = None, "h0 does not respond"),
+        (|bundle, _| bundle.volumes[0].copies.clear(), "no standby copy"),
+        (|bundle, _| bundle.volumes[0].copies[0].behind_ms = None, "h1 is not in sync"),
+        (|bundle, _| bundle.volumes[0].bytes = None, "not been measured"),
         (|_, db| db["Spec"]["Mode"]["Replicated"]["Replicas"] = json!(3), "several replicas"),
         (|_, db| db["Spec"]["Labels"]["shoal.controller"] = json!("{}"), "the annotation"),
         (|_, db| db["UpdateStatus"] = json!({"State": "paused"}), "unfinished update"),
         (|_, db| *db = service("shop_db", &["{{.Service.Name}}"]), "through a template"),
     ];
     for (change, expected) in cases {
-        let (mut group, mut db) = (group(&["data"]), service("shop_db", &["data"]));
-        change(&mut group, &mut db);
-        let refusal = plan(&group, &[db], None).unwrap_err();
+        let (mut bundle, mut db) = (bundle(&["data"]), service("shop_db", &["data"]));
+        change(&mut bundle, &mut db);
+        let refusal = plan(&bundle, &[db], None).unwrap_err();
         assert!(refusal.contains(expected), "{refusal}");
     }
-    let small = plan(&group(&["data"]), &[service("shop_db", &["data"])], Some(4 * GIB));
+    let small = plan(&bundle(&["data"]), &[service("shop_db", &["data"])], Some(4 * GIB));
     assert!(small.unwrap_err().contains("at least twice"));
 }
 
 #[test]
 fn the_move_waits_until_the_standby_has_an_image_and_is_in_sync() {
-    let mut group = group(&["data"]);
-    let is_blocked = |group: &Group, expected: &str| matches!(group.progress_of_standbys(), Progress::Blocked(text) if text.contains(expected));
-    assert!(is_blocked(&group, "removed the label"));
-    group.volumes[0].size_bytes = Some(8 * GIB);
-    image(&mut group, 1).failure = Some("the disk is full".into());
-    assert!(is_blocked(&group, "the disk is full"));
-    image(&mut group, 1).is_converting = true;
-    group.volumes[0].copies[0].behind_ms = None;
-    assert!(matches!(group.progress_of_standbys(), Progress::Working(_)));
-    image(&mut group, 1).exists = true;
-    assert!(is_blocked(&group, "not in sync"));
-    group.volumes[0].copies[0].behind_ms = Some(5);
-    assert_eq!(group.progress_of_standbys(), Progress::Done);
-    assert!(matches!(group.progress_of_all(), Progress::Blocked(_)));
+    let mut bundle = bundle(&["data"]);
+    let is_blocked = |bundle: &Bundle, expected: &str| matches!(bundle.progress_of_standbys(), Progress::Blocked(text) if text.contains(expected));
+    assert!(is_blocked(&bundle, "removed the label"));
+    bundle.volumes[0].size_bytes = Some(8 * GIB);
+    image(&mut bundle, 1).failure = Some("the disk is full".into());
+    assert!(is_blocked(&bundle, "the disk is full"));
+    image(&mut bundle, 1).is_converting = true;
+    bundle.volumes[0].copies[0].behind_ms = None;
+    assert!(matches!(bundle.progress_of_standbys(), Progress::Working(_)));
+    image(&mut bundle, 1).exists = true;
+    assert!(is_blocked(&bundle, "not in sync"));
+    bundle.volumes[0].copies[0].behind_ms = Some(5);
+    assert_eq!(bundle.progress_of_standbys(), Progress::Done);
+    assert!(matches!(bundle.progress_of_all(), Progress::Blocked(_)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! The format of a log file: a header with the group's directories, followed by one record for each round.
+//! The format of a log file: a header with the bundle's directories, followed by one record for each round.
 //!
 //! ```text
 //! each of these: its length (4, little endian)  its encoding  checksum (8)  zeros up to a multiple of 4,096 bytes

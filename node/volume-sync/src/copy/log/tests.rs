@@ -119,7 +119,7 @@ fn logged() -> (tempfile::TempDir, Pair, Target) {
 #[test]
 fn a_stream_continues_across_batches_and_other_rounds() {
     let (_home, mut pair, mut target) = logged();
-    let group = standby_dirs(&pair.home);
+    let bundle = standby_dirs(&pair.home);
     for number in 0..3 {
         assert!(target.is_log_due(Instant::now() + Duration::from_secs(30)));
         if number == 1 {
@@ -129,7 +129,7 @@ fn a_stream_continues_across_batches_and_other_rounds() {
             target.apply_log().unwrap();
         }
         assert!(pair.is_applied() && !target.is_log_due(Instant::now() + Duration::from_secs(99)));
-        let found = peek(&group[0]).unwrap();
+        let found = peek(&bundle[0]).unwrap();
         assert_eq!(found.mark, Some(Mark::Copy(at(pair.round))));
         assert!(found.seal == Some(found.fingerprint) && !target.follows_snapshots(0));
         // The second record of the first batch is still in the file.
@@ -164,7 +164,7 @@ fn random_edits_are_applied_as_the_writer_made_them() {
 }
 
 #[test]
-fn everything_that_needs_the_files_applies_the_log_of_the_whole_group() {
+fn everything_that_needs_the_files_applies_the_log_of_the_whole_bundle() {
     type Operation = fn(&mut Target, &Dirs);
     let operations: [Operation; 8] = [
         |_, dirs| drop(inspect(std::slice::from_ref(dirs)).unwrap()),
@@ -205,26 +205,26 @@ fn a_conflict_copy_and_a_relocation_have_the_logged_rounds() {
 #[test]
 fn the_streams_own_inspection_reports_the_logged_position_and_applies_nothing() {
     let (_home, pair, target) = logged();
-    let group = standby_dirs(&pair.home);
-    let found = target.inspect(&group).unwrap()[1];
+    let bundle = standby_dirs(&pair.home);
+    let found = target.inspect(&bundle).unwrap()[1];
     assert_eq!((found.mark, found.seal), (Some(Mark::Copy(at(3))), Some(found.fingerprint)));
-    assert!(!pair.is_applied() && found.fingerprint != peek(&group[1]).unwrap().fingerprint);
-    apply_log(&group[0].meta_dir).unwrap();
-    assert_eq!(target.inspect(&group).unwrap(), inspect(&group).unwrap());
+    assert!(!pair.is_applied() && found.fingerprint != peek(&bundle[1]).unwrap().fingerprint);
+    apply_log(&bundle[0].meta_dir).unwrap();
+    assert_eq!(target.inspect(&bundle).unwrap(), inspect(&bundle).unwrap());
 }
 
 #[test]
 fn an_external_change_is_neither_acknowledged_nor_overwritten() {
     let (_home, mut pair, mut target) = logged();
-    let group = standby_dirs(&pair.home);
-    fs::write(group[1].data.join("table"), "edited").unwrap();
+    let bundle = standby_dirs(&pair.home);
+    fs::write(bundle[1].data.join("table"), "edited").unwrap();
     let edited = standby_files(&pair.home);
     pair.edit(10, 0, b"x");
     assert!(matches!(pair.send(&mut target), Err(Error::Modified)));
-    for found in [target.inspect(&group), inspect(&group)].map(Result::unwrap) {
+    for found in [target.inspect(&bundle), inspect(&bundle)].map(Result::unwrap) {
         assert!(found[1].seal.is_some_and(|seal| seal != found[1].fingerprint));
     }
-    Copy::open(&group[0].data, &group[0].meta_dir).unwrap();
+    Copy::open(&bundle[0].data, &bundle[0].meta_dir).unwrap();
     assert!(standby_files(&pair.home) == edited);
     assert_eq!(pair.marks(), [Some(Mark::Copy(at(1))); 2]);
 }
@@ -232,20 +232,20 @@ fn an_external_change_is_neither_acknowledged_nor_overwritten() {
 #[test]
 fn an_external_change_that_is_undone_loses_no_logged_round() {
     let (_home, mut pair, mut target) = logged();
-    let group = standby_dirs(&pair.home);
-    let stray = group[1].data.join(".table.swp");
+    let bundle = standby_dirs(&pair.home);
+    let stray = bundle[1].data.join(".table.swp");
     for is_stream_next in [false, true] {
         fs::write(&stray, "an editor's file").unwrap();
         target.apply_log().unwrap();
         apply_logs(&pair.home).unwrap();
-        let found = inspect(&group).unwrap()[1];
+        let found = inspect(&bundle).unwrap()[1];
         assert!(found.seal.is_some_and(|seal| seal != found.fingerprint));
         fs::remove_file(&stray).unwrap();
         if is_stream_next {
             pair.edit(30_000, 25_000, b"after the change");
             pair.send(&mut target).unwrap();
         }
-        let found = target.inspect(&group).unwrap()[1];
+        let found = target.inspect(&bundle).unwrap()[1];
         assert_eq!(found.mark, Some(Mark::Copy(at(pair.round))));
         assert!(found.seal == Some(found.fingerprint) && pair.is_applied());
         pair.log(&mut target);
@@ -268,14 +268,14 @@ fn a_log_is_stale_once_an_older_release_has_changed_any_volume() {
     ];
     for (number, change) in changes.into_iter().enumerate() {
         let (_home, pair, _) = logged();
-        let (group, log) = (standby_dirs(&pair.home), pair.logs().remove(0));
+        let (bundle, log) = (standby_dirs(&pair.home), pair.logs().remove(0));
         let (hidden, before) = (pair.home.join("hidden"), standby_files(&pair.home));
         fs::rename(&log, &hidden).unwrap();
-        change(&mut Copy::open_without_log(&group[0].data, &group[0].meta_dir).unwrap());
+        change(&mut Copy::open_without_log(&bundle[0].data, &bundle[0].meta_dir).unwrap());
         let marks = pair.marks();
         fs::rename(&hidden, &log).unwrap();
         assert_eq!(pair.marks(), marks, "change {number}");
-        Target::open(&group).unwrap();
+        Target::open(&bundle).unwrap();
         assert!(standby_files(&pair.home) == before && pair.logs().is_empty(), "change {number}");
     }
 }
@@ -296,18 +296,18 @@ fn a_log_ends_before_a_damaged_record() {
 #[test]
 fn a_volume_that_is_not_mounted_catches_up_later() {
     let (_home, pair, _) = logged();
-    let (group, hidden) = (standby_dirs(&pair.home), pair.home.join("hidden"));
+    let (bundle, hidden) = (standby_dirs(&pair.home), pair.home.join("hidden"));
     let directory = pair.home.join("two");
     fs::rename(&directory, &hidden).unwrap();
     fs::create_dir(&directory).unwrap();
-    std::os::unix::fs::symlink("not-mounted", &group[1].data).unwrap();
-    inspect(&group[..1]).unwrap();
-    Target::open(&group[..1]).unwrap();
+    std::os::unix::fs::symlink("not-mounted", &bundle[1].data).unwrap();
+    inspect(&bundle[..1]).unwrap();
+    Target::open(&bundle[..1]).unwrap();
     remove_unused_logs(&pair.home);
     fs::remove_dir_all(&directory).unwrap();
     fs::rename(&hidden, &directory).unwrap();
     assert_eq!(pair.marks(), [Some(Mark::Copy(at(3))); 2]);
-    assert_eq!(Target::open(&group).unwrap().position(), Some(at(3)));
+    assert_eq!(Target::open(&bundle).unwrap().position(), Some(at(3)));
     assert!(pair.is_applied() && pair.logs().is_empty());
 }
 

@@ -18,14 +18,14 @@ const SHARED_BYTES: usize = 400_000;
 const LIMITS: DraftLimits<'static> =
     DraftLimits { min_partial_bytes: 100_000, max_growth: &|_| u64::MAX, is_cancelled: &|| false };
 
-fn group(home: &Path, host: &str) -> [Dirs; 2] {
+fn bundle(home: &Path, host: &str) -> [Dirs; 2] {
     let dirs = |dir: PathBuf| Dirs { data: dir.join("data"), meta_dir: dir.join("meta") };
     VOLUMES.map(|name| dirs(home.join(host).join(name)))
 }
 
 /// Gives the hosts `returned` and `writer` equal volumes, from which they can diverge. Returns their libraries.
 fn prepare_equal(home: &Path) -> [PathBuf; 2] {
-    let (returned, writer) = (group(home, "returned"), group(home, "writer"));
+    let (returned, writer) = (bundle(home, "returned"), bundle(home, "writer"));
     let [library, db] = returned.each_ref().map(|dirs| &dirs.data);
     for dir in [&library.join("album/inner"), &library.join("untouched"), db] {
         fs::create_dir_all(dir).unwrap();
@@ -62,9 +62,10 @@ fn prepare_diverged(home: &Path) {
 
 /// Sends an inventory and a catch-up. Returns the open copies, the first round, and how many bytes have differed.
 fn connect(home: &Path) -> (Target, Vec<u8>, u64) {
-    let (mut target, mut inventory) = (Target::open(&group(home, "returned")).unwrap(), Vec::new());
+    let (mut target, mut inventory) =
+        (Target::open(&bundle(home, "returned")).unwrap(), Vec::new());
     target.inventory(&mut inventory).unwrap();
-    let mut source = Source::from_inventory(&group(home, "writer"), &mut inventory.as_slice())
+    let mut source = Source::from_inventory(&bundle(home, "writer"), &mut inventory.as_slice())
         .unwrap()
         .keep_allocation();
     let (mut pages, mut round) = (Vec::new(), Vec::new());
@@ -75,12 +76,12 @@ fn connect(home: &Path) -> (Target, Vec<u8>, u64) {
 }
 
 fn receive(home: &Path, mut round: &[u8], limits: DraftLimits) -> Result<DivergentRound, Error> {
-    DivergentRound::receive(&group(home, "returned"), &mut round, limits)
+    DivergentRound::receive(&bundle(home, "returned"), &mut round, limits)
 }
 
 /// Makes the drafts the conflict copies of the host `kept`.
 fn list(home: &Path, round: &DivergentRound, kept: &str) {
-    let pairs = group(home, "returned").into_iter().zip(group(home, kept));
+    let pairs = bundle(home, "returned").into_iter().zip(bundle(home, kept));
     for ((dirs, copy), _) in pairs.zip(round.extents()).filter(|(_, extent)| extent.is_some()) {
         fs::create_dir_all(&copy.data).unwrap();
         ConflictCopyDir::at(&copy.data, &copy.meta_dir).take_draft(&dirs.meta_dir).unwrap();
@@ -99,7 +100,7 @@ fn rejoin(home: &Path, kept: &str, limits: DraftLimits) -> Vec<Option<Extent>> {
 type Trees = [BTreeMap<PathBuf, (Option<Vec<u64>>, u64)>; 2];
 
 fn read_trees(home: &Path, host: &str) -> Trees {
-    group(home, host).map(|dirs| read_tree(&dirs.data))
+    bundle(home, host).map(|dirs| read_tree(&dirs.data))
 }
 
 /// What the conflict copies must have after [`prepare_diverged`].
@@ -110,7 +111,7 @@ fn expect_kept([mut library, db]: Trees) -> Trees {
 
 fn is_untouched(home: &Path, before: &Trees) -> bool {
     let has_no_draft = |dirs: &Dirs| !dirs.meta_dir.join("conflict-draft").exists();
-    let returned = group(home, "returned");
+    let returned = bundle(home, "returned");
     read_trees(home, "returned") == *before
         && DivergentRound::has_left_untouched(&returned)
         && returned.iter().all(has_no_draft)
@@ -132,10 +133,10 @@ pub(super) fn rejoin_until_each_point(disk: &Path, after: impl Fn()) {
         let expected = expect_kept(old.clone());
         let finished = run_until("divergence::rejoin_and_crash", &home, point);
         after();
-        let found = inspect(&group(&home, "returned")).unwrap();
+        let found = inspect(&bundle(&home, "returned")).unwrap();
         let is_committed = found[0].mark == Some(Mark::Copy(NEW));
         assert!(found[1].mark == found[0].mark && (is_committed || !finished), "{point}");
-        for (copy, expected) in group(&home, "kept").iter().zip(&expected) {
+        for (copy, expected) in bundle(&home, "kept").iter().zip(&expected) {
             let is_listed = ConflictCopyDir::at(&copy.data, &copy.meta_dir).is_listed();
             assert!(is_listed || !is_committed, "{point}");
             assert!(!is_listed || read_tree(&copy.data) == *expected, "{point}");
@@ -173,7 +174,7 @@ fn only_the_difference_is_sent_and_the_rest_stays_in_place() {
     assert!(connect(home).2 < SHARED_BYTES as u64 / 10);
     assert_eq!(rejoin(home, "kept", LIMITS), [Some(Extent::Partial), Some(Extent::Whole)]);
     assert_eq!(inode(), before);
-    assert!(!DivergentRound::has_left_untouched(&group(home, "returned")));
+    assert!(!DivergentRound::has_left_untouched(&bundle(home, "returned")));
 }
 
 #[test]
@@ -264,5 +265,5 @@ fn a_write_after_the_drafts_were_made_is_not_overwritten() {
     let old = read_trees(home, "returned");
     assert!(round.commit(&mut target, &|_| u64::MAX, NEW).is_err());
     assert!(is_untouched(home, &old));
-    assert_eq!(Copy::mark_of(&group(home, "returned")[0].meta_dir).unwrap(), Some(WRITTEN));
+    assert_eq!(Copy::mark_of(&bundle(home, "returned")[0].meta_dir).unwrap(), Some(WRITTEN));
 }

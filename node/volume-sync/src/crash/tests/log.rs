@@ -1,4 +1,4 @@
-//! Crash tests for the log of a group.
+//! Crash tests for the log of a bundle.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -45,7 +45,7 @@ pub(super) fn log_until_each_point(disk: &Path, downgraded: u64, after: impl Fn(
     let mut outcomes = Vec::new();
     for point in 0.. {
         let home = disk.join("log");
-        let (states, group) = (prepare(&home), standby_dirs(&home));
+        let (states, bundle) = (prepare(&home), standby_dirs(&home));
         rustix::fs::syncfs(fs::File::open(&home).unwrap()).unwrap();
         let finished = run_until("log::log_and_crash", &home, point);
         let acknowledged = fs::read_to_string(home.join("acknowledged"));
@@ -53,13 +53,13 @@ pub(super) fn log_until_each_point(disk: &Path, downgraded: u64, after: impl Fn(
         after();
         let order = [0, 1].map(|n| (n + point as usize / 2) % 2);
         if point % 2 == downgraded {
-            let open = |at: usize| Copy::open_without_log(&group[at].data, &group[at].meta_dir);
+            let open = |at: usize| Copy::open_without_log(&bundle[at].data, &bundle[at].meta_dir);
             let [first, second] = order.map(|at| open(at).unwrap().position().unwrap());
             assert!(first == second && standby_files(&home) == states[first.round as usize]);
         }
-        let reported = Copy::mark_of(&group[order[1]].meta_dir).unwrap();
+        let reported = Copy::mark_of(&bundle[order[1]].meta_dir).unwrap();
         // Each volume recovers by itself, in any order.
-        let found = order.map(|at| inspect(&group[at..=at]).unwrap()[0]);
+        let found = order.map(|at| inspect(&bundle[at..=at]).unwrap()[0]);
         let Some(Mark::Copy(position)) = found[0].mark else { panic!("{point}: {found:?}") };
         assert!(found.iter().all(|it| it.mark == found[0].mark && it.seal == Some(it.fingerprint)));
         assert!(standby_files(&home) == states[position.round as usize], "{point}");

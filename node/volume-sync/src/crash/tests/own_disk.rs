@@ -153,7 +153,7 @@ fn power_loss_at_any_point_leaves_a_consistent_copy() {
     keep_until_each_point(&disk, reboot);
     super::divergence::rejoin_until_each_point(&disk, reboot);
     // Every point around the commit, and a sample of the later ones.
-    super::groups::round_until_each_point(&disk, (0..12).chain((12..).step_by(7)), reboot);
+    super::bundles::round_until_each_point(&disk, (0..12).chain((12..).step_by(7)), reboot);
     unmount(&disk);
 }
 
@@ -190,18 +190,18 @@ fn a_log_that_does_not_fit_is_kept_and_its_copy_is_not_opened() {
     private_mounts();
     let dir = super::in_memory();
     let (_, disk) = mount_new_disk(dir.path(), 32 << 20);
-    let ((mut pair, mut target), group) = (Pair::new(&disk), standby_dirs(&disk));
+    let ((mut pair, mut target), bundle) = (Pair::new(&disk), standby_dirs(&disk));
     pair.edit(0, 0, &[1; 500_000]);
     target.log_round(&disk, &|_| u64::MAX, &mut pair.take_round().as_slice(), at(2)).unwrap();
     std::fs::write(disk.join("ballast"), vec![1; 32 << 20]).unwrap_err();
-    for error in [Target::open(&group).unwrap_err(), inspect(&group).unwrap_err()] {
+    for error in [Target::open(&bundle).unwrap_err(), inspect(&bundle).unwrap_err()] {
         assert!(matches!(error, Error::Unapplied { .. }) && error.is_full(), "{error}");
     }
     assert!(target.begin_writing(2).is_err());
-    assert_eq!(Copy::mark_of(&group[1].meta_dir).unwrap(), Some(Mark::Copy(at(2))));
+    assert_eq!(Copy::mark_of(&bundle[1].meta_dir).unwrap(), Some(Mark::Copy(at(2))));
     std::fs::remove_file(disk.join("ballast")).unwrap();
     rustix::fs::syncfs(File::open(&disk).unwrap()).unwrap();
-    assert_eq!(Target::open(&group).unwrap().position(), Some(at(2)));
+    assert_eq!(Target::open(&bundle).unwrap().position(), Some(at(2)));
     assert!(standby_files(&disk) == pair.files());
     unmount(&disk);
 }

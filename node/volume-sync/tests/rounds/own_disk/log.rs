@@ -32,7 +32,7 @@ fn logged_rounds_take_no_snapshots_and_a_new_stream_continues_after_them() {
     assert!(link.target.follows_snapshots(0) && link.target.verified_ago().is_some());
     drop(link);
 
-    let mut link = Link::open_group(&[(&writer, &standby)], true);
+    let mut link = Link::open_bundle(&[(&writer, &standby)], true);
     assert!(link.is_resumed && replicated(&standby.data) == replicated(&writer.data));
     // A first round is never logged, so the slice of the scrub comes with the second.
     let (capture, mut stream) =

@@ -1,4 +1,4 @@
-//! Groups with subvolumes on btrfs and plain directories on ext4. `SHOAL_SEEDS` sets the number of seeds of the random test.
+//! Bundles with subvolumes on btrfs and plain directories on ext4. `SHOAL_SEEDS` sets the number of seeds of the random test.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ impl Disks {
     }
 
     /// Creates a sized volume for each `s` in `kinds`, and a plain one for each `p`.
-    fn group(&self, host: &str, kinds: &str) -> Vec<Dirs> {
+    fn bundle(&self, host: &str, kinds: &str) -> Vec<Dirs> {
         let create = |(index, kind)| {
             let name = format!("{host}{index}");
             if kind == 's' {
@@ -161,7 +161,7 @@ fn read_count(data: &Path) -> u64 {
 #[test]
 fn the_changes_of_one_sized_volume_need_no_freeze_and_can_be_logged() {
     let disks = Disks::new();
-    let (writer, standby) = (disks.group("a", "psp"), disks.group("b", "psp"));
+    let (writer, standby) = (disks.bundle("a", "psp"), disks.bundle("b", "psp"));
     writer.iter().for_each(|volume| write_count(volume, 1));
     let mut link = Link::settled(&writer, &standby);
     assert_eq!([0, 1, 2].map(|index| link.source.needs_freeze_of(index)), [true, false, true]);
@@ -185,7 +185,7 @@ fn the_changes_of_one_sized_volume_need_no_freeze_and_can_be_logged() {
 #[test]
 fn the_snapshot_is_taken_again_only_if_a_plain_volume_changes_before_the_freeze() {
     let disks = Disks::new();
-    let (writer, standby) = (disks.group("a", "sp"), disks.group("b", "sp"));
+    let (writer, standby) = (disks.bundle("a", "sp"), disks.bundle("b", "sp"));
     run(&writer[1].data, "mkdir dir; touch dir/old");
     let mut link = Link::settled(&writer, &standby);
     for (count, script) in (1..).zip(["true", "echo more >>dir/old", "rm dir/old", "mv dir new"]) {
@@ -216,9 +216,9 @@ fn rounds_are_of_one_moment_while_a_database_and_a_sized_library_are_written() {
 #[test]
 fn an_upload_between_the_prescan_and_the_snapshot_is_in_the_round_as_a_whole() {
     let disks = Disks::new();
-    let (writer, standby) = (disks.group("a", "sp"), disks.group("b", "sp"));
+    let (writer, standby) = (disks.bundle("a", "sp"), disks.bundle("b", "sp"));
     let mut link = Link::settled(&writer, &standby);
-    let mut other = Link::open(&writer, &disks.group("c", "sp"), false);
+    let mut other = Link::open(&writer, &disks.bundle("c", "sp"), false);
     std::thread::scope(|scope| {
         // The round waits for this lock after its pre-scan. If it is not there yet, it sees the upload earlier.
         let locked = other.source.lock().unwrap();
@@ -236,7 +236,7 @@ fn an_upload_between_the_prescan_and_the_snapshot_is_in_the_round_as_a_whole() {
 /// Each upload is stored in the second volume, and then recorded in the first.
 fn assert_rounds_of_one_moment(kinds: &str) {
     let disks = Disks::new();
-    let (writer, standby) = (disks.group("a", kinds), disks.group("b", kinds));
+    let (writer, standby) = (disks.bundle("a", kinds), disks.bundle("b", kinds));
     let mut link = Link::settled(&writer, &standby);
     // Holding this stands for a freeze of the library's writer.
     let library = std::sync::Mutex::new(());
@@ -279,7 +279,7 @@ fn assert_rounds_of_one_moment(kinds: &str) {
 #[test]
 fn several_sized_volumes_are_captured_in_the_freeze_unless_only_one_has_changed() {
     let disks = Disks::new();
-    let (writer, standby) = (disks.group("a", "sps"), disks.group("b", "sps"));
+    let (writer, standby) = (disks.bundle("a", "sps"), disks.bundle("b", "sps"));
     let mut link = Link::settled(&writer, &standby);
     assert!((0..3).all(|index| link.source.needs_freeze_of(index)));
     assert!(link.source.prepare(Duration::ZERO).unwrap().unwrap().is_redundant());
@@ -297,7 +297,7 @@ fn several_sized_volumes_are_captured_in_the_freeze_unless_only_one_has_changed(
 #[test]
 fn failed_freezes_leave_no_snapshots_and_keep_the_one_to_resume_from() {
     let disks = Disks::new();
-    let (writer, standby) = (disks.group("a", "sp"), disks.group("b", "sp"));
+    let (writer, standby) = (disks.bundle("a", "sp"), disks.bundle("b", "sp"));
     let mut link = Link::settled(&writer, &standby);
     for count in 1..20 {
         writer.iter().for_each(|volume| write_count(volume, count));
@@ -315,7 +315,7 @@ fn failed_freezes_leave_no_snapshots_and_keep_the_one_to_resume_from() {
 #[test]
 fn a_catch_up_carries_only_the_plain_volumes_and_changes_no_copy() {
     let disks = Disks::new();
-    let (writer, standby) = (disks.group("a", "sp"), disks.group("b", "sp"));
+    let (writer, standby) = (disks.bundle("a", "sp"), disks.bundle("b", "sp"));
     let mut link = Link::settled(&writer, &standby);
     writer.iter().for_each(|volume| run(&volume.data, "head -c 1M /dev/urandom >large"));
     wait_for_clock();
@@ -331,7 +331,7 @@ fn a_catch_up_carries_only_the_plain_volumes_and_changes_no_copy() {
 #[test]
 fn standbys_share_a_snapshot_unless_it_is_older_than_the_plain_volumes() {
     let disks = Disks::new();
-    let [writer, newer, older] = ["a", "b", "c"].map(|host| disks.group(host, "sp"));
+    let [writer, newer, older] = ["a", "b", "c"].map(|host| disks.bundle(host, "sp"));
     let (mut first, mut second) = (Link::settled(&writer, &newer), Link::settled(&writer, &older));
     for (count, has_upload) in [(10, true), (20, false)] {
         write_count(&writer[0], count);
@@ -356,7 +356,7 @@ fn standbys_share_a_snapshot_unless_it_is_older_than_the_plain_volumes() {
 #[test]
 fn the_scrub_finds_a_damaged_block_beside_a_plain_volume() {
     let (disks, other) = (Disks::new(), Disks::new());
-    let (writer, standby) = (disks.group("a", "ps"), other.group("b", "ps"));
+    let (writer, standby) = (disks.bundle("a", "ps"), other.bundle("b", "ps"));
     run(&writer[1].data, "yes needle | head -c 64K >table");
     drop(Link::settled(&writer, &standby));
     run(
@@ -379,12 +379,12 @@ fn copies_equal_the_volumes_after_random_changes() {
         // In the last two, the conversion of a volume has reached only one of the hosts.
         let kinds = [("sp", "sp"), ("psps", "psps"), ("ps", "ss"), ("sp", "pp")];
         let (disks, (here, there)) = (Disks::new(), kinds[seed as usize % kinds.len()]);
-        let (mut writer, mut standby) = (disks.group("a", here), disks.group("b", there));
+        let (mut writer, mut standby) = (disks.bundle("a", here), disks.bundle("b", there));
         disks.btrfs.volume("empty");
         let (mut link, mut rng) = (Link::open(&writer, &standby, false), Rng(seed));
         link.round();
-        let change_group = |group: &[Dirs], rng: &mut Rng, has_snapshots: bool| {
-            for volume in group {
+        let change_bundle = |bundle: &[Dirs], rng: &mut Rng, has_snapshots: bool| {
+            for volume in bundle {
                 let root = alias(&disks.btrfs, volume);
                 for _ in 0..rng.below(2) * rng.below(20) {
                     change(&root, rng);
@@ -398,7 +398,8 @@ fn copies_equal_the_volumes_after_random_changes() {
                 wait_for_clock();
             }
         };
-        let change_some = |group: &[Dirs], rng: &mut Rng| change_group(group, rng, here == there);
+        let change_some =
+            |bundle: &[Dirs], rng: &mut Rng| change_bundle(bundle, rng, here == there);
         for _ in 0..20 {
             change_some(&writer, &mut rng);
             match rng.below(10) {
@@ -414,7 +415,7 @@ fn copies_equal_the_volumes_after_random_changes() {
                 }
                 2 => {
                     unmark(&standby).unwrap();
-                    change_group(&standby, &mut rng, false);
+                    change_bundle(&standby, &mut rng, false);
                     link = Link::open(&writer, &standby, false);
                     for _ in 0..2 {
                         let mut stream = Vec::new();

@@ -99,7 +99,7 @@ fn copy_equals_the_volume_after_random_changes() {
                     assert!(
                         link.apply(&stream[..rng.below(stream.len() as u64) as usize]).is_err()
                     );
-                    link = Link::open_group(&[(&writer, &standby)], true);
+                    link = Link::open_bundle(&[(&writer, &standby)], true);
                     assert!(link.is_resumed, "seed {seed}");
                 }
                 2 => {

@@ -151,7 +151,7 @@ fn the_scrub_finds_a_damaged_block_and_the_next_stream_repairs_it() {
         other.0.path(),
         "grep -abo needle image | cut -d: -f1 | sed -n 5000p >at; printf x | dd of=image bs=1 seek=$(cat at) conv=notrunc",
     );
-    let verify = || Link::open_group(&[(&writer, &standby)], true);
+    let verify = || Link::open_bundle(&[(&writer, &standby)], true);
     let mut link = verify();
     assert!(link.is_resumed && link.source.is_verifying());
     assert!(matches!(link.try_round(), Err(Error::Differs(_))));
@@ -190,11 +190,11 @@ fn a_change_on_the_standby_is_noticed_before_and_during_a_round() {
 }
 
 #[test]
-fn a_group_is_captured_in_one_pause_and_may_have_a_plain_standby() {
+fn a_bundle_is_captured_in_one_pause_and_may_have_a_plain_standby() {
     let disk = Disk::new("");
     let [data, log, copy] = ["a", "b", "c"].map(|name| disk.volume(name));
     let plain = Dirs { data: disk.0.path().join("plain"), meta_dir: disk.0.path().join("meta") };
-    let mut link = Link::open_group(&[(&data, &copy), (&log, &plain)], false);
+    let mut link = Link::open_bundle(&[(&data, &copy), (&log, &plain)], false);
     link.round();
     assert_eq!(Bases::find(&[data.clone(), plain.clone()]).unwrap().scanned(), [1]);
     run(&data.data, "echo 1 >count");

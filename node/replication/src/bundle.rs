@@ -1,4 +1,4 @@
-//! One replication group on this host: routes events to the roles, and advances them.
+//! One bundle on this host: routes events to the roles, and advances them.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,7 @@ pub struct Status {
 
 /// Volumes that are replicated together, with the state of each role that this host can have for them.
 #[derive(Debug, Default)]
-pub(super) struct Group {
+pub(super) struct Bundle {
     pub(super) volumes: Vec<String>,
     /// `None` for a volume that is not replicated.
     pub(super) assignment: Option<VolumeAssignment>,
@@ -65,7 +65,7 @@ pub(super) struct Group {
     pub(super) wake: Option<Instant>,
 }
 
-impl Group {
+impl Bundle {
     pub(super) fn new(volume: &str) -> Self {
         Self { volumes: vec![volume.to_owned()], ..Self::default() }
     }
@@ -87,7 +87,7 @@ impl Group {
         self.assignment.as_ref().map(|assignment| assignment.policy).unwrap_or_default()
     }
 
-    /// Whether volumes have joined the group empty, and a standby may still lack them.
+    /// Whether volumes have joined the bundle empty, and a standby may still lack them.
     pub(super) fn has_empty_joiners(&self) -> bool {
         let mut members = self.assignment.iter().flat_map(|assignment| &assignment.volumes);
         members.any(|member| member.history.joined_empty)
@@ -113,12 +113,12 @@ impl Group {
             .is_some_and(|assignment| assignment.older_members.contains(&member))
     }
 
-    /// Returns `false` if the disk is busy or has just failed. The group is advanced again when that is over, so callers need no timer.
+    /// Returns `false` if the disk is busy or has just failed. The bundle is advanced again when that is over, so callers need no timer.
     pub(super) fn start_on_disk(&mut self, job: Job, context: &mut Context) -> bool {
         self.disk.start(&self.volumes, job, context)
     }
 
-    /// Whether the group has neither a role nor unfinished work, so that it can be forgotten.
+    /// Whether the bundle has neither a role nor unfinished work, so that it can be forgotten.
     pub(super) fn is_unused(&self) -> bool {
         let idle =
             self.senders.is_empty() && self.describe_requests.is_empty() && !self.is_reporting;
@@ -135,9 +135,9 @@ impl Group {
     ) {
         let volumes =
             assignment.as_ref().map_or_else(|| vec![self.name()], VolumeAssignment::names);
-        // Streams and inspections cover the whole group, so none survives a change of its volumes.
-        let is_regrouped = volumes != self.volumes;
-        if is_regrouped {
+        // Streams and inspections cover the whole bundle, so none survives a change of its volumes.
+        let has_other_volumes = volumes != self.volumes;
+        if has_other_volumes {
             self.close_senders(context);
             self.standby.disconnect(context);
             (self.primary, self.standby) = Default::default();
@@ -153,7 +153,7 @@ impl Group {
             self.cleanup = Cleanup::new(context.now.at);
         }
         // The writer's state has been reset, so the volumes of a running task are marked as if it had just started.
-        self.update_primary(if is_regrouped { None } else { before.as_ref() }, context);
+        self.update_primary(if has_other_volumes { None } else { before.as_ref() }, context);
         self.update_silence(context);
         self.update_promotion(context);
     }
@@ -177,7 +177,7 @@ impl Group {
             Request::Follow { volume, whole } => {
                 self.accept_follower(stream, from, &[volume], undated(whole, false), context);
             }
-            Request::FollowGroup { volumes, whole } => {
+            Request::FollowBundle { volumes, whole } => {
                 self.accept_follower(stream, from, &volumes, undated(whole, false), context);
             }
             Request::Adopt { volume, whole } => {
@@ -272,7 +272,7 @@ impl Group {
         }
     }
 
-    /// Lets each role start the jobs that are due. The group runs one disk job at a time, so the order is their priority. The roles
+    /// Lets each role start the jobs that are due. The bundle runs one disk job at a time, so the order is their priority. The roles
     /// that could replace the data pause while the core may be starting a task on it.
     pub(super) fn advance(&mut self, context: &mut Context) {
         if !self.is_reporting {

@@ -1,4 +1,4 @@
-//! Checks a new or updated service against the [replication groups](crate::desired::groups) that it would be part of.
+//! Checks a new or updated service against the [bundles](crate::desired::bundles) that it would be part of.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec, bundle};
 use crate::commands::bundle_label::{check_bundle, check_key, describe_lack_of_volumes};
 use crate::commands::member_groups::check_member_volumes;
 use crate::commands::require_feature;
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::desired::services::{Service, ServiceBody, Services};
 use crate::view::View;
 
@@ -69,7 +69,7 @@ pub(super) fn accept_volumes(
             format!("a volume with one of the labels {}", volume_policy::LABELS.join(", "));
         require_feature(view, Feature::VolumeProtection, &labels)?;
     }
-    // Volumes that a slot mounts together are replicated as one group, which other services may share. The remaining
+    // Volumes that a slot mounts together are replicated as one bundle, which other services may share. The remaining
     // checks therefore look at those services too, as they would be after the change.
     let after = services_with(view, id, parsed, spec, accepted.partition.clone());
     let Some(new) = after.get(id) else { return Ok(accepted) };
@@ -90,8 +90,8 @@ pub(super) fn accept_volumes(
     if parsed.replication.is_some() {
         require_feature(view, Feature::Volumes, &format!("replication of volume {volumes}"))?;
     }
-    if let Some(feature) = group_feature(new)
-        && old.and_then(group_feature).is_none()
+    if let Some(feature) = bundle_feature(new)
+        && old.and_then(bundle_feature).is_none()
     {
         require_feature(view, Feature::VolumeGroups, &format!("{feature} ({volumes})"))?;
     }
@@ -159,29 +159,29 @@ fn services_with(
 }
 
 /// Chooses the policy with which a service without the label begins. Once its volumes have a writer, [that host](crate::volumes)
-/// decides. A service that joins a fenced group is fenced too.
+/// decides. A service that joins a fenced bundle is fenced too.
 fn decide_partition(view: &View, new: &Service) -> Option<&'static str> {
-    let replicated = Vec::from_iter(new.groups.values().filter(|group| group.copies > 0));
+    let replicated = Vec::from_iter(new.bundles.values().filter(|bundle| bundle.copies > 0));
     if replicated.is_empty() {
         return None;
     }
-    let is_fenced = |group: &&Arc<ReplicationGroup>| {
-        let is_new = group.has_default_partition && group.terms.is_empty();
-        group.partition == Partition::Fenced || is_new && view.members().count() >= 3
+    let is_fenced = |bundle: &&Arc<Bundle>| {
+        let is_new = bundle.has_default_partition && bundle.terms.is_empty();
+        bundle.partition == Partition::Fenced || is_new && view.members().count() >= 3
     };
     Some(if replicated.iter().any(is_fenced) { "fenced" } else { "available" })
 }
 
 /// A use of replicated volumes that needs [`Feature::VolumeGroups`] on all members.
-fn group_feature(service: &Service) -> Option<&'static str> {
-    if service.groups.is_empty() {
+fn bundle_feature(service: &Service) -> Option<&'static str> {
+    if service.bundles.is_empty() {
         return None;
     }
     let declared = service.declared.as_deref()?;
-    let groups = || service.groups.values();
-    if declared.mode.is_job() || groups().any(|group| group.is_shared) {
+    let bundles = || service.bundles.values();
+    if declared.mode.is_job() || bundles().any(|bundle| bundle.is_shared) {
         Some("sharing a replicated volume")
-    } else if groups().any(|group| group.volumes.len() > 1) {
+    } else if bundles().any(|bundle| bundle.volumes.len() > 1) {
         Some("a bundle of replicated volumes")
     } else {
         let start_first = declared.update.start_first || declared.rollback.start_first;
@@ -196,11 +196,11 @@ fn partners<'s>(services: &'s Services, service: &Service) -> BTreeMap<String, B
         key.is_some() && (other.origin.is_some() || bundle::label(&other.submitted) == key)
     };
     let mut partners = BTreeMap::new();
-    for (volume, group) in service.groups.iter() {
-        let ids = group.services.iter().filter(|id| **id != service.id);
+    for (volume, bundle) in service.bundles.iter() {
+        let ids = bundle.services.iter().filter(|id| **id != service.id);
         let sharing = ids
             .filter_map(|id| services.get(*id))
-            .filter(|other| other.groups.contains_key(volume) && !is_chosen(other));
+            .filter(|other| other.bundles.contains_key(volume) && !is_chosen(other));
         partners.insert(volume.clone(), sharing.map(Service::name).collect());
     }
     partners

@@ -1,4 +1,4 @@
-//! Groups of volumes, their seals, and snapshots.
+//! Bundles of volumes, their seals, and snapshots.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -13,8 +13,8 @@ use shoal_volume_sync::{
 
 use crate::pair::{in_memory, read_tree};
 
-/// Both sides of a group.
-pub(crate) struct VolumeGroup {
+/// Both sides of a bundle.
+pub(crate) struct VolumeBundle {
     dir: tempfile::TempDir,
     pub(crate) local: Vec<Dirs>,
     pub(crate) remote: Vec<Dirs>,
@@ -36,7 +36,7 @@ fn connect(local: &[Dirs], remote: &[Dirs]) -> (Source, Target) {
     (Source::from_inventory(local, &mut inventory.as_slice()).unwrap(), target)
 }
 
-impl VolumeGroup {
+impl VolumeBundle {
     /// Volumes with a few files, not copied yet.
     pub(crate) fn new(volumes: usize) -> Self {
         let dir = in_memory();
@@ -54,9 +54,9 @@ impl VolumeGroup {
     }
 
     fn in_sync(volumes: usize) -> Self {
-        let mut group = Self::new(volumes);
-        group.round().unwrap();
-        group
+        let mut bundle = Self::new(volumes);
+        bundle.round().unwrap();
+        bundle
     }
 
     pub(crate) fn reconnect(&mut self) {
@@ -98,8 +98,8 @@ impl VolumeGroup {
     }
 }
 
-fn contents(group: &[Dirs]) -> impl PartialEq + use<> {
-    Vec::from_iter(group.iter().map(|dirs| read_tree(&dirs.data)))
+fn contents(bundle: &[Dirs]) -> impl PartialEq + use<> {
+    Vec::from_iter(bundle.iter().map(|dirs| read_tree(&dirs.data)))
 }
 
 /// Runs an action just before the end of the stream is read.
@@ -134,37 +134,37 @@ const EXTERNAL_CHANGES: [fn(&Path); 7] = [
 #[test]
 fn a_modified_copy_is_reported_and_left_alone() {
     for change in EXTERNAL_CHANGES {
-        let mut group = VolumeGroup::new(2);
-        let stream = group.stream();
-        group.apply(u64::MAX, &mut stream.as_slice()).unwrap();
+        let mut bundle = VolumeBundle::new(2);
+        let stream = bundle.stream();
+        bundle.apply(u64::MAX, &mut stream.as_slice()).unwrap();
         // Change it immediately: within the same clock tick, unless sealing waited.
-        change(&group.remote[1].data);
-        assert_eq!(group.intact(), [Some(true), Some(false)]);
-        let (before, marks) = (contents(&group.remote), inspect(&group.remote).unwrap());
-        group.write_everywhere("next");
-        group.reconnect();
-        assert!(matches!(group.round(), Err(Error::Modified)));
-        let stream = group.stream();
-        let filled = group.target.fill(&mut stream.as_slice(), &mut |_| {});
+        change(&bundle.remote[1].data);
+        assert_eq!(bundle.intact(), [Some(true), Some(false)]);
+        let (before, marks) = (contents(&bundle.remote), inspect(&bundle.remote).unwrap());
+        bundle.write_everywhere("next");
+        bundle.reconnect();
+        assert!(matches!(bundle.round(), Err(Error::Modified)));
+        let stream = bundle.stream();
+        let filled = bundle.target.fill(&mut stream.as_slice(), &mut |_| {});
         assert!(matches!(filled, Err(Error::Modified)));
-        group.target.adopt_seal().unwrap();
-        assert!(contents(&group.remote) == before && inspect(&group.remote).unwrap() == marks);
+        bundle.target.adopt_seal().unwrap();
+        assert!(contents(&bundle.remote) == before && inspect(&bundle.remote).unwrap() == marks);
 
-        unmark(&group.remote[1..]).unwrap();
-        assert_eq!(inspect(&group.remote).unwrap()[1].mark, None);
-        group.round().unwrap();
+        unmark(&bundle.remote[1..]).unwrap();
+        assert_eq!(inspect(&bundle.remote).unwrap()[1].mark, None);
+        bundle.round().unwrap();
     }
 }
 
 #[test]
 fn external_change_during_a_round_breaks_the_seal() {
     for change in EXTERNAL_CHANGES {
-        let mut group = VolumeGroup::in_sync(1);
-        group.write_everywhere("next");
-        let (stream, data) = (group.stream(), group.remote[0].data.clone());
-        let result = group.apply(u64::MAX, &mut Interrupted(&stream, Some(|| change(&data))));
+        let mut bundle = VolumeBundle::in_sync(1);
+        bundle.write_everywhere("next");
+        let (stream, data) = (bundle.stream(), bundle.remote[0].data.clone());
+        let result = bundle.apply(u64::MAX, &mut Interrupted(&stream, Some(|| change(&data))));
         assert!(matches!(result, Err(Error::Modified)), "{result:?}");
-        assert_eq!(group.intact(), [Some(false)]);
+        assert_eq!(bundle.intact(), [Some(false)]);
     }
 }
 
@@ -172,46 +172,46 @@ fn external_change_during_a_round_breaks_the_seal() {
 fn a_change_to_an_unsealed_directory_voids_the_inventory() {
     // During the fill, or between the fill and the first round.
     for (during_the_fill, name) in [(true, "busy"), (false, "dir/idle")] {
-        let mut group = VolumeGroup::new(1);
+        let mut bundle = VolumeBundle::new(1);
         let mut stream = Vec::new();
-        let difference = group.source.difference(&mut stream, None).unwrap();
-        let path = group.remote[0].data.join(name);
+        let difference = bundle.source.difference(&mut stream, None).unwrap();
+        let path = bundle.remote[0].data.join(name);
         let change = || fs::write(&path, "foreign").unwrap();
         let mut from = Interrupted(&stream, during_the_fill.then_some(change));
-        let mut result = group.target.fill(&mut from, &mut |_| {});
+        let mut result = bundle.target.fill(&mut from, &mut |_| {});
         if !during_the_fill {
             result.unwrap();
-            group.source.accept(difference);
+            bundle.source.accept(difference);
             change();
-            result = group.round();
+            result = bundle.round();
         }
         assert!(matches!(result, Err(Error::BasisMismatch)), "{result:?}");
-        group.reconnect();
-        group.round().unwrap();
+        bundle.reconnect();
+        bundle.round().unwrap();
     }
 }
 
 #[test]
 fn a_round_that_fails_in_the_last_volume_changes_none() {
-    let mut group = VolumeGroup::in_sync(3);
-    for Dirs { data, .. } in &group.local {
+    let mut bundle = VolumeBundle::in_sync(3);
+    for Dirs { data, .. } in &bundle.local {
         fs::rename(data.join("large"), data.join("moved")).unwrap();
         fs::write(data.join("new"), [1; 150_000]).unwrap();
     }
-    let (stream, before) = (group.stream(), inspect(&group.remote).unwrap());
-    assert!(group.apply(u64::MAX, &mut &stream[..stream.len() - 1]).is_err());
-    assert_eq!(inspect(&group.remote).unwrap(), before);
+    let (stream, before) = (bundle.stream(), inspect(&bundle.remote).unwrap());
+    assert!(bundle.apply(u64::MAX, &mut &stream[..stream.len() - 1]).is_err());
+    assert_eq!(inspect(&bundle.remote).unwrap(), before);
     // Each volume alone would fit.
-    assert!(group.apply(120_000, &mut stream.as_slice()).unwrap_err().is_full());
-    assert_eq!(inspect(&group.remote).unwrap(), before);
-    group.round().unwrap();
+    assert!(bundle.apply(120_000, &mut stream.as_slice()).unwrap_err().is_full());
+    assert_eq!(inspect(&bundle.remote).unwrap(), before);
+    bundle.round().unwrap();
 }
 
 #[test]
-fn the_stream_of_a_group_is_the_streams_of_its_volumes() {
-    let mut group = VolumeGroup::new(2);
+fn the_stream_of_a_bundle_is_the_streams_of_its_volumes() {
+    let mut bundle = VolumeBundle::new(2);
     let mut separate = Vec::new();
-    for (local, remote) in group.local.iter().zip(&group.remote) {
+    for (local, remote) in bundle.local.iter().zip(&bundle.remote) {
         let mut inventory = Vec::new();
         shoal_volume_sync::Copy::open(&remote.data, &remote.meta_dir)
             .unwrap()
@@ -221,75 +221,75 @@ fn the_stream_of_a_group_is_the_streams_of_its_volumes() {
             Original::from_inventory(&local.data, &mut inventory.as_slice()).unwrap();
         original.difference(&mut separate, None).unwrap();
     }
-    assert_eq!(group.stream(), separate);
+    assert_eq!(bundle.stream(), separate);
 }
 
 #[test]
-fn volumes_join_and_leave_a_group() {
-    let mut group = VolumeGroup::in_sync(2);
-    group.local[0] = dirs(group.dir.path(), "added here");
-    group.remote[0] = dirs(group.dir.path(), "added there");
-    group.write_everywhere("next");
-    let added = inspect(&group.remote).unwrap()[0];
+fn volumes_join_and_leave_a_bundle() {
+    let mut bundle = VolumeBundle::in_sync(2);
+    bundle.local[0] = dirs(bundle.dir.path(), "added here");
+    bundle.remote[0] = dirs(bundle.dir.path(), "added there");
+    bundle.write_everywhere("next");
+    let added = inspect(&bundle.remote).unwrap()[0];
     assert_eq!((added.mark, added.empty, added.seal), (None, true, None));
-    group.reconnect();
-    assert_eq!(group.target.position(), None);
-    group.round().unwrap();
+    bundle.reconnect();
+    assert_eq!(bundle.target.position(), None);
+    bundle.round().unwrap();
 
-    fs::remove_dir_all(&group.remote[0].data).unwrap();
-    assert!(inspect(&group.remote).is_err(), "a missing volume is not an empty one");
+    fs::remove_dir_all(&bundle.remote[0].data).unwrap();
+    assert!(inspect(&bundle.remote).is_err(), "a missing volume is not an empty one");
 }
 
 #[test]
 fn a_copy_that_is_marked_for_a_task_is_recognised_until_it_changes_or_is_marked_again() {
-    let mut group = VolumeGroup::in_sync(2);
-    let Some(Mark::Copy(position)) = inspect(&group.remote).unwrap()[0].mark else { panic!() };
-    let former = |group: &VolumeGroup| -> Vec<_> {
-        inspect(&group.remote).unwrap().iter().map(|volume| volume.former).collect()
+    let mut bundle = VolumeBundle::in_sync(2);
+    let Some(Mark::Copy(position)) = inspect(&bundle.remote).unwrap()[0].mark else { panic!() };
+    let former = |bundle: &VolumeBundle| -> Vec<_> {
+        inspect(&bundle.remote).unwrap().iter().map(|volume| volume.former).collect()
     };
-    assert_eq!(former(&group), [None, None]);
-    group.target.begin_writing(2).unwrap();
-    assert_eq!(former(&group), [Some(position); 2]);
-    overwrite_keeping_the_time(group.remote[1].data.join("busy"));
-    assert_eq!(former(&group), [Some(position), None]);
-    group.target.begin_writing(2).unwrap();
-    assert_eq!(former(&group), [None, None]);
+    assert_eq!(former(&bundle), [None, None]);
+    bundle.target.begin_writing(2).unwrap();
+    assert_eq!(former(&bundle), [Some(position); 2]);
+    overwrite_keeping_the_time(bundle.remote[1].data.join("busy"));
+    assert_eq!(former(&bundle), [Some(position), None]);
+    bundle.target.begin_writing(2).unwrap();
+    assert_eq!(former(&bundle), [None, None]);
 }
 
 #[test]
 fn a_writer_seals_the_state_that_it_inspected() {
-    let mut group = VolumeGroup::in_sync(2);
-    group.target.begin_writing(2).unwrap();
-    let found = inspect(&group.remote).unwrap();
+    let mut bundle = VolumeBundle::in_sync(2);
+    bundle.target.begin_writing(2).unwrap();
+    let found = inspect(&bundle.remote).unwrap();
     assert_eq!((found[0].mark, found[0].seal), (Some(Mark::Written { epoch: 2 }), None));
     assert!((100_000..150_000).contains(&found[0].bytes) && !found[0].empty);
-    overwrite_keeping_the_time(group.remote[1].data.join("busy"));
+    overwrite_keeping_the_time(bundle.remote[1].data.join("busy"));
     let position = Position { epoch: 2, round: 9 };
-    assert!(group.target.seal(position, &[found[0].fingerprint]).is_err());
-    group.target.seal(position, &[found[0].fingerprint, found[1].fingerprint]).unwrap();
-    assert_eq!(group.intact(), [Some(true), Some(false)]);
-    let found = inspect(&group.remote).unwrap();
+    assert!(bundle.target.seal(position, &[found[0].fingerprint]).is_err());
+    bundle.target.seal(position, &[found[0].fingerprint, found[1].fingerprint]).unwrap();
+    assert_eq!(bundle.intact(), [Some(true), Some(false)]);
+    let found = inspect(&bundle.remote).unwrap();
     assert!(found.iter().all(|volume| volume.own && volume.mark == Some(Mark::Copy(position))));
 }
 
 #[test]
 fn seal_is_ignored_after_an_older_release_changes_the_mark() {
-    let mut group = VolumeGroup::in_sync(1);
-    let Dirs { data, meta_dir } = group.remote[0].clone();
+    let mut bundle = VolumeBundle::in_sync(1);
+    let Dirs { data, meta_dir } = bundle.remote[0].clone();
     // As protocol 8 marks its own copy of round 7 in epoch 1.
     fs::write(data.join("busy"), "newer").unwrap();
     fs::write(meta_dir.join("mark"), [b'v', 1, 0, 1, 7, 0]).unwrap();
-    assert_eq!(group.intact(), [None]);
-    group.target.adopt_seal().unwrap();
-    assert_eq!(group.intact(), [Some(true)]);
-    assert!(inspect(&group.remote).unwrap()[0].own);
+    assert_eq!(bundle.intact(), [None]);
+    bundle.target.adopt_seal().unwrap();
+    assert_eq!(bundle.intact(), [Some(true)]);
+    assert!(inspect(&bundle.remote).unwrap()[0].own);
 
     // An empty round seals as well.
-    group.reconnect();
-    group.round().unwrap();
+    bundle.reconnect();
+    bundle.round().unwrap();
     fs::remove_file(meta_dir.join("seal")).unwrap();
-    assert!(group.source.difference(&mut Vec::new(), None).unwrap().is_empty());
-    group.round().unwrap();
+    assert!(bundle.source.difference(&mut Vec::new(), None).unwrap().is_empty());
+    bundle.round().unwrap();
 }
 
 /// Writers that modify the volume before each freeze, and whose first freezes fail.
@@ -320,17 +320,17 @@ impl Writers for Flaky<'_> {
 
 #[test]
 fn a_snapshot_retries_and_then_gives_up() {
-    let group = VolumeGroup::new(2);
-    let data = &group.local[0].data;
+    let bundle = VolumeBundle::new(2);
+    let data = &bundle.local[0].data;
     let mut copied = 0;
     let mut writers = Flaky { data, failures: 3 };
-    snapshot(&[data, &group.local[1].data], &group.remote, &mut writers, &mut |bytes| {
+    snapshot(&[data, &bundle.local[1].data], &bundle.remote, &mut writers, &mut |bytes| {
         copied = bytes
     })
     .unwrap();
-    assert!(contents(&group.local) == contents(&group.remote) && copied > 0);
+    assert!(contents(&bundle.local) == contents(&bundle.remote) && copied > 0);
 
-    let other = VolumeGroup::new(1);
+    let other = VolumeBundle::new(1);
     let result = snapshot(&[data], &other.remote, &mut Flaky { data, failures: 99 }, &mut |_| {});
     assert!(matches!(result, Err(Error::TooBusy { .. })), "{result:?}");
 }

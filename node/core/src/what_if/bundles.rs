@@ -1,4 +1,4 @@
-//! Replication groups in a what-if plan: the owners are planned first, and their companions follow them.
+//! Bundles in a what-if plan: the owners are planned first, and their companions follow them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use placement::{
 };
 use shoal_model::slot::{Slot, SlotId};
 
-use crate::desired::groups::ReplicationGroup;
+use crate::desired::bundles::Bundle;
 use crate::desired::services::Service;
 use crate::view::View;
 use crate::view::bundles::{has_room, needs_room};
@@ -28,7 +28,7 @@ type Claims = BTreeMap<u32, Vec<Holder>>;
 #[derive(Clone, Debug, Default)]
 pub struct VolumeRoles {
     /// The slots that share a volume with another slot.
-    pub roles: BTreeMap<u32, GroupRole>,
+    pub roles: BTreeMap<u32, BundleRole>,
     /// A companion keeps the service from being rebalanced.
     pub is_pinned: bool,
     /// The host of its bundle has to have room for it.
@@ -42,7 +42,7 @@ pub struct VolumeRoles {
 /// The role of a slot among those that share a replicated volume. Placement chooses a host for the owner, and the
 /// companions run on that host.
 #[derive(Clone, Debug)]
-pub enum GroupRole {
+pub enum BundleRole {
     Owner {
         companions: Vec<ServiceId>,
     },
@@ -55,22 +55,22 @@ pub enum GroupRole {
 }
 
 pub(super) fn snapshot_volume_roles(view: &View, service: &Service) -> VolumeRoles {
-    let role = |index: u32, group: &ReplicationGroup| {
-        // A group that is joining a bundle ends up wherever that is.
-        if let Some(anchor) = group.anchor() {
+    let role = |index: u32, bundle: &Bundle| {
+        // A bundle that is joining another ends up wherever that is.
+        if let Some(anchor) = bundle.anchor() {
             let (volume, owner) = (anchor.name.clone(), anchor.owner);
-            return Some(GroupRole::Companion { volume, owner, writer: anchor.writer });
+            return Some(BundleRole::Companion { volume, owner, writer: anchor.writer });
         }
         if service.is_companion_slot(Slot::Index(index)) {
-            let (volume, owner) = (group.name(), group.owner);
-            return Some(GroupRole::Companion { volume, owner, writer: group.writer() });
+            let (volume, owner) = (bundle.name(), bundle.owner);
+            return Some(BundleRole::Companion { volume, owner, writer: bundle.writer() });
         }
-        let companions = view.companions_of(group).map(|(service, _)| service.id);
-        group.has_partners().then(|| GroupRole::Owner { companions: companions.collect() })
+        let companions = view.companions_of(bundle).map(|(service, _)| service.id);
+        bundle.has_partners().then(|| BundleRole::Owner { companions: companions.collect() })
     };
-    let slots = service.grouped_slots();
-    let roles: BTreeMap<u32, GroupRole> =
-        slots.filter_map(|(index, group)| Some((index, role(index, group)?))).collect();
+    let slots = service.slots_with_bundles();
+    let roles: BTreeMap<u32, BundleRole> =
+        slots.filter_map(|(index, bundle)| Some((index, role(index, bundle)?))).collect();
     let moves = view.occupancy(service.id).is_some_and(|occupancy| occupancy.desired.movable);
     VolumeRoles {
         is_pinned: !roles.is_empty() && !moves,
@@ -89,9 +89,9 @@ fn copied_on_demand(view: &View, service: &Service) -> BTreeMap<u32, NodeId> {
         return slots;
     }
     for (index, writer) in service.slot_writers() {
-        let Some(group) = service.group_of(Slot::Index(index)) else { continue };
-        let is_standby = |host: NodeId| group.terms.iter().all(|term| term.has_data_on(host));
-        if (group.copies > 0 || service.is_member_group())
+        let Some(bundle) = service.bundle_of(Slot::Index(index)) else { continue };
+        let is_standby = |host: NodeId| bundle.terms.iter().all(|term| term.has_data_on(host));
+        if (bundle.copies > 0 || service.is_member_group())
             && !view.move_target(service, index, writer, |_| false).is_some_and(is_standby)
         {
             slots.insert(index, writer);
@@ -120,7 +120,7 @@ fn slots_mut(work: &mut ServiceLayout) -> Option<(&mut BTreeSet<u32>, &mut Claim
 
 impl Snapshot {
     /// Returns all desired slots that share a volume.
-    fn roles(&self) -> impl Iterator<Item = (ServiceId, u32, &GroupRole)> {
+    fn roles(&self) -> impl Iterator<Item = (ServiceId, u32, &BundleRole)> {
         let desired =
             self.services.iter().filter_map(|(id, service)| Some((*id, service.desired.as_ref()?)));
         desired.flat_map(|(id, desired)| {
@@ -149,7 +149,7 @@ impl Snapshot {
             }
         }
         for (index, role) in &desired.volume_roles.roles {
-            let GroupRole::Owner { companions } = role else { continue };
+            let BundleRole::Owner { companions } = role else { continue };
             let companions = companions.iter().filter_map(|id| self.desired(*id));
             let companions = Vec::from_iter(companions.filter(|companion| companion.replicas > 0));
             for companion in &companions {
@@ -189,7 +189,7 @@ impl Snapshot {
 
     /// Plans all services, with each companion on the host of its owner, the slot whose volume it shares. Also returns
     /// why companions would wait.
-    pub(super) fn plan_groups(
+    pub(super) fn plan_bundles(
         &self,
         cluster: &mut Cluster,
         layouts: &mut Layouts,
@@ -205,7 +205,7 @@ impl Snapshot {
             let Some(work) = layouts.get_mut(&id) else { continue };
             let request = work.request.clone();
             let Some((desired_slots, held)) = slots_mut(work) else { continue };
-            if let GroupRole::Companion { .. } = role {
+            if let BundleRole::Companion { .. } = role {
                 desired_slots.remove(&index);
                 claims.insert((id, index), held.remove(&index).unwrap_or_default());
             } else if let Some(host) = host.filter(|host| self.must_join(&request, index, *host)) {
@@ -221,7 +221,7 @@ impl Snapshot {
         }
         let mut reasons = BTreeMap::new();
         for (id, index, role) in self.roles() {
-            let GroupRole::Companion { volume, owner, writer } = role else { continue };
+            let BundleRole::Companion { volume, owner, writer } = role else { continue };
             let name = self.owner_name(*owner);
             // A companion follows its owner. If the owner's slot is not desired, it runs on the volume's last writer.
             let host = match *owner {
@@ -265,7 +265,7 @@ impl Snapshot {
     }
 
     /// Adds the rebalancing moves for which a standby copy is made first, and the moves of companions.
-    pub(super) fn rebalance_groups(
+    pub(super) fn rebalance_bundles(
         &self,
         cluster: &mut Cluster,
         layouts: &mut Layouts,
@@ -280,7 +280,7 @@ impl Snapshot {
             .map(|planned| SlotId { service: planned.service, slot: Slot::Index(planned.slot) })
             .collect();
         for (service, slot, role) in self.roles() {
-            let GroupRole::Companion { owner: Some(owner), .. } = role else { continue };
+            let BundleRole::Companion { owner: Some(owner), .. } = role else { continue };
             let slot_id = SlotId { service, slot: Slot::Index(slot) };
             let hosts = holder(layouts, slot_id).zip(holder(layouts, *owner));
             if let Some((from, to)) = hosts.filter(|(from, to)| from != to && moved.contains(owner))
@@ -302,7 +302,7 @@ impl Snapshot {
                 let is_companion = |slot: &u32| {
                     matches!(
                         desired.volume_roles.roles.get(slot),
-                        Some(GroupRole::Companion { .. })
+                        Some(BundleRole::Companion { .. })
                     )
                 };
                 request.passed_over.retain(|(slot, _)| is_companion(slot));

@@ -1,4 +1,4 @@
-//! Crash tests for groups, seals and conflict copies.
+//! Crash tests for bundles, seals and conflict copies.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use crate::{Dirs, Inspection, Mark, Target, inspect, peek, unmark};
 
 const VOLUMES: [&str; 3] = ["one", "two", "three"];
 
-fn group(dir: &Path) -> [Dirs; 3] {
+fn bundle(dir: &Path) -> [Dirs; 3] {
     let dirs = |home: PathBuf| Dirs { data: home.join("copy"), meta_dir: home.join("beside") };
     VOLUMES.map(|name| dirs(dir.join(name)))
 }
@@ -25,7 +25,7 @@ fn is_intact(found: &Inspection) -> bool {
 fn round_and_crash() {
     let Some(dir) = child_directory() else { return };
     let read = |file| VOLUMES.map(|name| fs::read(dir.join(name).join(file)).unwrap()).concat();
-    let mut target = Target::open(&group(&dir)).unwrap();
+    let mut target = Target::open(&bundle(&dir)).unwrap();
     target.catch_up(&mut &read("catch-up")[..]).unwrap();
     target.round_within(u64::MAX, &mut &read("stream")[..], NEW).unwrap();
 }
@@ -38,18 +38,18 @@ pub(super) fn round_until_each_point(
 ) {
     let mut reached = Vec::new();
     for point in points {
-        let home = disk.join("group");
+        let home = disk.join("bundle");
         std::thread::scope(|scope| {
             for dir in VOLUMES.map(|name| home.join(name)) {
                 scope.spawn(move || prepare(&dir));
             }
         });
         rustix::fs::syncfs(fs::File::open(&home).unwrap()).unwrap();
-        let group = group(&home);
-        let old = group.clone().map(|dirs| read_tree(&dirs.data));
-        let finished = run_until("groups::round_and_crash", &home, point);
+        let bundle = bundle(&home);
+        let old = bundle.clone().map(|dirs| read_tree(&dirs.data));
+        let finished = run_until("bundles::round_and_crash", &home, point);
         after();
-        for ((dirs, name), old) in group.iter().zip(VOLUMES).zip(&old) {
+        for ((dirs, name), old) in bundle.iter().zip(VOLUMES).zip(&old) {
             let found = peek(dirs).unwrap();
             let is_old = found.mark == Some(Mark::Copy(OLD));
             let marked =
@@ -58,14 +58,14 @@ pub(super) fn round_until_each_point(
         }
         // Each volume recovers by itself, in any order.
         let order = [0, 1, 2].map(|n| (n + point as usize) % 3);
-        let found = order.map(|at| inspect(&group[at..=at]).unwrap()[0]);
+        let found = order.map(|at| inspect(&bundle[at..=at]).unwrap()[0]);
         assert!(
             found.iter().all(|volume| is_intact(volume) && volume.mark == found[0].mark),
             "{point}"
         );
         let is_new = found[0].mark == Some(Mark::Copy(NEW));
         assert!(is_new || !finished && found[0].mark == Some(Mark::Copy(OLD)), "{point}");
-        for ((dirs, name), old) in group.iter().zip(VOLUMES).zip(old) {
+        for ((dirs, name), old) in bundle.iter().zip(VOLUMES).zip(old) {
             let expected = if is_new { read_tree(&home.join(name).join("volume")) } else { old };
             assert!(read_tree(&dirs.data) == expected, "{point}");
         }
@@ -79,7 +79,7 @@ pub(super) fn round_until_each_point(
 }
 
 #[test]
-fn a_crash_at_any_point_leaves_a_group_sealed_at_one_position() {
+fn a_crash_at_any_point_leaves_a_bundle_sealed_at_one_position() {
     round_until_each_point(in_memory().path(), 0.., || {});
 }
 
@@ -102,10 +102,10 @@ fn external_change_after_a_crash_breaks_the_seal() {
 #[test]
 fn seal_and_crash() {
     let Some(dir) = child_directory() else { return };
-    let group = group(&dir);
+    let bundle = bundle(&dir);
     let fingerprints =
-        Vec::from_iter(inspect(&group).unwrap().iter().map(|volume| volume.fingerprint));
-    Target::open(&group).unwrap().seal(NEW, &fingerprints).unwrap();
+        Vec::from_iter(inspect(&bundle).unwrap().iter().map(|volume| volume.fingerprint));
+    Target::open(&bundle).unwrap().seal(NEW, &fingerprints).unwrap();
 }
 
 #[test]
@@ -113,8 +113,8 @@ fn a_crash_while_sealing_leaves_every_copy_sealed() {
     let dir = in_memory();
     VOLUMES.iter().for_each(|name| prepare(&dir.path().join(name)));
     for point in 0..3 {
-        assert!(!run_until("groups::seal_and_crash", dir.path(), point));
-        assert!(inspect(&group(dir.path())).unwrap().iter().all(is_intact), "{point}");
+        assert!(!run_until("bundles::seal_and_crash", dir.path(), point));
+        assert!(inspect(&bundle(dir.path())).unwrap().iter().all(is_intact), "{point}");
     }
 }
 
@@ -143,7 +143,7 @@ fn a_conflict_copy_is_restored_after_a_crash_at_any_point() {
         assert!(conflict_copy(home).restore(data, meta_dir).is_err(), "it has a mark");
         unmark(&dirs).unwrap();
 
-        assert_eq!(run_until("groups::restore_and_crash", home, point), point == 2);
+        assert_eq!(run_until("bundles::restore_and_crash", home, point), point == 2);
         conflict_copy(home).restore(data, meta_dir).unwrap();
         assert!(read_tree(data) == all && read_tree(&home.join("kept/data")).is_empty(), "{point}");
     }

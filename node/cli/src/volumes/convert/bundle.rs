@@ -1,4 +1,4 @@
-//! The volumes of a replication group, and how far each of their hosts has come with its images.
+//! The volumes of a bundle, and how far each of their hosts has come with its images.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ pub(super) enum Progress {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Group {
+pub(super) struct Bundle {
     /// The service whose host the others follow.
     pub(super) owner: String,
     /// The first of all its volumes.
@@ -35,7 +35,7 @@ pub(super) fn is_converted_with(volume: &Volume, named: &Volume) -> bool {
     volume.size_bytes.is_some() || volume.services == named.services
 }
 
-impl Group {
+impl Bundle {
     pub(super) async fn read(client: &Client, name: &str) -> Result<Self, Failure> {
         let mut volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
         let volume = volumes.iter().find(|volume| volume.name == name).ok_or_else(|| {

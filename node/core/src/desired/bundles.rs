@@ -1,11 +1,10 @@
-//! Replication groups: the replicated volumes that are on one host at a time, and the slots that mount them.
+//! Bundles: the replicated volumes that are on one host at a time, and the slots that mount them.
 //!
-//! A volume is replicated if any service labels it or if it has a writer record. Volumes that one slot mounts belong to one group,
+//! A volume is replicated if any service labels it or if it has a writer record. Volumes that one slot mounts belong to one bundle,
 //! so two services that share a volume bring all their replicated volumes into it. A label joins [further ones](super::bundle_label).
-//! Messages and the manual call a group of volumes a *bundle*.
 //!
-//! One slot of a group is its *owner*: it is placed like a database, begins the writer term and chooses the standby hosts. The other
-//! slots are *companions* and run on the owner's host. Groups and owners follow from the records alone, so all nodes agree on them.
+//! One slot of a bundle is its *owner*: it is placed like a database, begins the writer term and chooses the standby hosts. The other
+//! slots are *companions* and run on the owner's host. Bundles and owners follow from the records alone, so all nodes agree on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volumes::{VolumeReplication, is_writable};
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec, bundle};
 
-use crate::desired::bundle_label::{self, Anchor, Bundle};
+use crate::desired::bundle_label::{self, Anchor, LabelledBundle};
 use crate::desired::services::Service;
 use crate::desired::writer_terms::{WriterTerm, WriterTerms};
 
@@ -25,7 +24,7 @@ const MAX_LISTED_SLOTS: u32 = 256;
 
 /// Volumes that are replicated and moved as one unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReplicationGroup {
+pub(crate) struct Bundle {
     /// Sorted, never empty.
     pub volumes: Vec<String>,
     /// `None` while only jobs, finished slots and services without replicas mount the volumes.
@@ -46,10 +45,10 @@ pub(crate) struct ReplicationGroup {
     /// The largest size in bytes that a service asks for each volume.
     pub sizes: BTreeMap<String, u64>,
     /// Set if one of the services has joined a bundle by the label.
-    pub bundle: Option<Bundle>,
+    pub labelled: Option<LabelledBundle>,
 }
 
-impl ReplicationGroup {
+impl Bundle {
     /// The record of the latest writer term.
     pub(crate) fn term(&self) -> Option<&WriterTerm> {
         self.terms.iter().max_by_key(|term| term.epoch)
@@ -101,11 +100,11 @@ impl ReplicationGroup {
 
 /// The result of [`resolve`] for one service.
 #[derive(Debug)]
-pub(super) struct GroupMembership {
-    /// The spec with the settings of its groups applied.
+pub(super) struct BundleMembership {
+    /// The spec with the settings of its bundles applied.
     pub spec: ServiceSpec,
-    /// The group of each replicated volume that the service mounts.
-    pub groups: BTreeMap<String, Arc<ReplicationGroup>>,
+    /// The bundle of each replicated volume that the service mounts.
+    pub bundles: BTreeMap<String, Arc<Bundle>>,
 }
 
 /// A service with named local volumes.
@@ -121,7 +120,7 @@ impl<'a> VolumeUser<'a> {
     /// At first `follows` lists all named local volumes.
     fn of(service: &'a Service) -> Option<Self> {
         let spec = service.declared.as_deref()?;
-        // A service without replicas keeps its volumes in the group, so that they are in place when it is scaled up.
+        // A service without replicas keeps its volumes in the bundle, so that they are in place when it is scaled up.
         let slots = match spec.mode {
             Mode::Replicated => spec.gaps.slots(spec.replicas.max(1)).collect(),
             Mode::ReplicatedJob => (0..spec.replicas.max(1)).collect(),
@@ -149,7 +148,7 @@ impl<'a> VolumeUser<'a> {
         self.spec.is_member_group || self.service.submitted.label(PARTITION_LABEL).is_some()
     }
 
-    /// The policy that the service asks of its groups. The default of a job does not count, because it runs only on the writer's host.
+    /// The policy that the service asks of its bundles. The default of a job does not count, because it runs only on the writer's host.
     fn partition(&self) -> Partition {
         if self.has_chosen_partition() {
             return self.spec.partition;
@@ -212,11 +211,11 @@ impl DisjointSets {
     }
 }
 
-/// Computes the groups of those services that mount a replicated volume. No other service may share their volumes.
+/// Computes the bundles of those services that mount a replicated volume. No other service may share their volumes.
 pub(super) fn resolve<'a>(
     services: impl Iterator<Item = &'a Service>,
     terms: &WriterTerms,
-) -> BTreeMap<ServiceId, GroupMembership> {
+) -> BTreeMap<ServiceId, BundleMembership> {
     let active = services.filter(|service| service.shadowed_by.is_none());
     let mut users: Vec<VolumeUser> = active.filter_map(VolumeUser::of).collect();
     let terms: BTreeMap<String, WriterTerm> =
@@ -234,20 +233,20 @@ pub(super) fn resolve<'a>(
         user.follows.names = replicated.cloned().collect();
     }
     users.retain(|user| !user.follows.names.is_empty());
-    let by_volume = form_groups(&users, &terms);
+    let by_volume = form_bundles(&users, &terms);
     users.iter().map(|user| (user.service.id, membership(user, &by_volume))).collect()
 }
 
 /// A slot of a service, with the replicated volumes that it mounts.
 type Mounts<'u> = (&'u VolumeUser<'u>, u32, Vec<String>);
 
-/// The group of each replicated volume.
-fn form_groups(
+/// The bundle of each replicated volume.
+fn form_bundles(
     users: &[VolumeUser],
     terms: &BTreeMap<String, WriterTerm>,
-) -> BTreeMap<String, Arc<ReplicationGroup>> {
+) -> BTreeMap<String, Arc<Bundle>> {
     // The volumes that one slot mounts must be on the same host, so they are joined into one set. Each set becomes a
-    // group.
+    // bundle.
     let mut sets = DisjointSets::default();
     let mut mounts: Vec<Mounts> = Vec::new();
     for user in users {
@@ -264,52 +263,54 @@ fn form_groups(
         }
     }
     // Sets whose services have the same key are then gathered. A volume without standby copies stays out.
-    let mut groups = Vec::new();
+    let mut bundles = Vec::new();
     let (mut bundled, mut labelled) = (DisjointSets::default(), Vec::new());
     for (root, mounts) in by_root {
-        let group = build_group(&mounts, terms);
+        let bundle = build_bundle(&mounts, terms);
         let mut names = Vec::from_iter(mounts.iter().filter_map(|(user, ..)| user.bundle_name()));
-        if names.is_empty() || group.copies == 0 {
-            groups.push(group);
+        if names.is_empty() || bundle.copies == 0 {
+            bundles.push(bundle);
         } else {
             names.push(root.clone());
             bundled.join(&names);
-            labelled.push((root, (mounts, group)));
+            labelled.push((root, (mounts, bundle)));
         }
     }
-    let mut by_bundle: BTreeMap<&String, Vec<_>> = BTreeMap::new();
+    let mut by_label: BTreeMap<&String, Vec<_>> = BTreeMap::new();
     for (root, part) in labelled {
-        by_bundle.entry(bundled.root(root)).or_default().push(part);
+        by_label.entry(bundled.root(root)).or_default().push(part);
     }
-    groups.extend(by_bundle.into_values().flat_map(|parts| form_bundle(parts, terms)));
+    bundles.extend(by_label.into_values().flat_map(|parts| join_labelled(parts, terms)));
     let mut by_volume = BTreeMap::new();
-    for group in groups.into_iter().map(Arc::new) {
-        by_volume.extend(group.volumes.iter().map(|name| (name.clone(), Arc::clone(&group))));
+    for bundle in bundles.into_iter().map(Arc::new) {
+        by_volume.extend(bundle.volumes.iter().map(|name| (name.clone(), Arc::clone(&bundle))));
     }
     by_volume
 }
 
-/// The groups of a bundle, given those that its services would form without the label.
-fn form_bundle(
-    mut parts: Vec<(Vec<&Mounts>, ReplicationGroup)>,
+/// The parts of a labelled bundle, given the bundles that its services would form without the label.
+fn join_labelled(
+    mut parts: Vec<(Vec<&Mounts>, Bundle)>,
     terms: &BTreeMap<String, WriterTerm>,
-) -> Vec<ReplicationGroup> {
-    parts.sort_by_key(|(mounts, group)| {
+) -> Vec<Bundle> {
+    parts.sort_by_key(|(mounts, bundle)| {
         let best = mounts.iter().filter_map(|(user, index, _)| user.rank(*index)).min();
-        (group.owner.is_none(), best)
+        (bundle.owner.is_none(), best)
     });
-    let separate = Vec::from_iter(parts.iter().map(|(_, group)| group));
-    let services = BTreeSet::from_iter(separate.iter().flat_map(|group| &group.services).copied());
-    let mut groups: Vec<ReplicationGroup> = Vec::new();
+    let separate = Vec::from_iter(parts.iter().map(|(_, bundle)| bundle));
+    let services =
+        BTreeSet::from_iter(separate.iter().flat_map(|bundle| &bundle.services).copied());
+    let mut bundles: Vec<Bundle> = Vec::new();
     for set in bundle_label::merge(&separate) {
         let mounts = Vec::from_iter(set.iter().flat_map(|index| &parts[*index].0).copied());
-        let bundle = Bundle { services: services.clone(), anchor: groups.first().map(Anchor::of) };
-        groups.push(ReplicationGroup { bundle: Some(bundle), ..build_group(&mounts, terms) });
+        let labelled =
+            LabelledBundle { services: services.clone(), anchor: bundles.first().map(Anchor::of) };
+        bundles.push(Bundle { labelled: Some(labelled), ..build_bundle(&mounts, terms) });
     }
-    groups
+    bundles
 }
 
-fn build_group(mounts: &[&Mounts], terms: &BTreeMap<String, WriterTerm>) -> ReplicationGroup {
+fn build_bundle(mounts: &[&Mounts], terms: &BTreeMap<String, WriterTerm>) -> Bundle {
     let volumes: BTreeSet<&String> = mounts.iter().flat_map(|(_, _, names)| names).collect();
     let users = || mounts.iter().map(|(user, ..)| *user);
     // The slot with the best rank becomes the owner, whose host the other slots follow.
@@ -334,7 +335,7 @@ fn build_group(mounts: &[&Mounts], terms: &BTreeMap<String, WriterTerm>) -> Repl
             user.spec.is_member_group
                 || user.has_chosen_partition() && user.spec.partition == Partition::Fenced
         });
-    let mut group = ReplicationGroup {
+    let mut bundle = Bundle {
         sizes: sizes.collect(),
         owner: candidates.min().map(|(_, slot_id)| slot_id),
         services: users().map(|user| user.service.id).collect(),
@@ -347,10 +348,10 @@ fn build_group(mounts: &[&Mounts], terms: &BTreeMap<String, WriterTerm>) -> Repl
             .map(|user| user.follows.policy)
             .fold(VolumePolicy::default(), VolumePolicy::strictest),
         volumes: volumes.into_iter().cloned().collect(),
-        bundle: None,
+        labelled: None,
     };
-    group.apply_fencing();
-    group
+    bundle.apply_fencing();
+    bundle
 }
 
 fn strictest(policies: impl Iterator<Item = Partition>) -> Partition {
@@ -362,29 +363,26 @@ fn strictest(policies: impl Iterator<Item = Partition>) -> Partition {
     policies.max_by_key(strictness).unwrap_or_default()
 }
 
-/// Applies the settings of its groups to a service's spec: the most standby copies, and the strictest partition policy.
-fn membership(
-    user: &VolumeUser,
-    by_volume: &BTreeMap<String, Arc<ReplicationGroup>>,
-) -> GroupMembership {
+/// Applies the settings of its bundles to a service's spec: the most standby copies, and the strictest partition policy.
+fn membership(user: &VolumeUser, by_volume: &BTreeMap<String, Arc<Bundle>>) -> BundleMembership {
     let volumes = user.follows.names.iter().flat_map(|source| user.expansions(source));
-    let groups: BTreeMap<String, Arc<ReplicationGroup>> = volumes
-        .filter_map(|name| by_volume.get(&name).cloned().map(|group| (name, group)))
+    let bundles: BTreeMap<String, Arc<Bundle>> = volumes
+        .filter_map(|name| by_volume.get(&name).cloned().map(|bundle| (name, bundle)))
         .collect();
     let mut follows = user.follows.clone();
-    follows.copies = groups.values().map(|group| group.copies).fold(follows.copies, u32::max);
+    follows.copies = bundles.values().map(|bundle| bundle.copies).fold(follows.copies, u32::max);
     let mut spec = user.spec.clone();
     spec.replication = Some(follows);
     let own = if user.has_chosen_partition() { spec.partition } else { Partition::Available };
     // The first start of one replica needs a majority, which must not keep the others from restarting beside their data.
-    let has_data = groups.values().any(|group| !group.terms.is_empty());
-    let deciding = groups
+    let has_data = bundles.values().any(|bundle| !bundle.terms.is_empty());
+    let deciding = bundles
         .values()
-        .filter(|group| !(has_data && group.terms.is_empty() && group.is_unfenced_by_default()));
-    spec.partition = strictest(deciding.map(|group| group.partition).chain([own]));
-    spec.has_tie_breaker =
-        !user.has_chosen_partition() && groups.values().all(|group| group.is_unfenced_by_default());
+        .filter(|bundle| !(has_data && bundle.terms.is_empty() && bundle.is_unfenced_by_default()));
+    spec.partition = strictest(deciding.map(|bundle| bundle.partition).chain([own]));
+    spec.has_tie_breaker = !user.has_chosen_partition()
+        && bundles.values().all(|bundle| bundle.is_unfenced_by_default());
     // With start-first the old and the new task of a slot would both have the volume open.
     (spec.update.start_first, spec.rollback.start_first) = (false, false);
-    GroupMembership { spec, groups }
+    BundleMembership { spec, bundles }
 }

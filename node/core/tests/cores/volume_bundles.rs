@@ -1,4 +1,4 @@
-//! Replication groups on one core: which specs are accepted, and the warnings about them.
+//! Bundles on one core: which specs are accepted, and the warnings about them.
 
 use membership::id::ServiceId;
 use membership::time::Wall;
@@ -80,7 +80,7 @@ fn a_global_service_and_a_replicated_volume_are_refused_in_either_order() {
 }
 
 #[test]
-fn a_group_is_refused_while_a_member_is_too_old() {
+fn a_bundle_is_refused_while_a_member_is_too_old() {
     let app = service("app", &[volume("a", Some("1")), volume("b", Some("1"))]);
     let refusal = create(&mut node(Some(8)), app).unwrap_err().message;
     assert!(
