@@ -36,7 +36,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use self::peer::{Peer, Search};
-pub use self::signal::{Origin, Process, Signal, Step};
+pub use self::signal::{Origin, Process, Signal, SignalStep};
 use crate::detector::Timing;
 use crate::id::NodeId;
 use crate::time::{Instant, Millis};

@@ -30,7 +30,7 @@
 use std::net::SocketAddr;
 
 use super::peer::Search;
-use super::{Action, Origin, Router, Signal, Step, Support};
+use super::{Action, Origin, Router, Signal, SignalStep, Support};
 use crate::id::NodeId;
 use crate::time::{Instant, Millis};
 
@@ -125,7 +125,7 @@ impl Router {
         }
         if link.is_none_or(|link| link.support == Support::Full) {
             for relay in candidates.into_iter().skip(batch * FANOUT).take(FANOUT) {
-                self.send(relay, Signal::Forward { to: peer, step: Step::Probe });
+                self.send(relay, Signal::Forward { to: peer, step: SignalStep::Probe });
             }
         }
     }
@@ -145,7 +145,13 @@ impl Router {
         legs.into_iter().map(|(peer, _)| *peer).collect()
     }
 
-    pub(super) fn on_step(&mut self, now: Instant, relay: NodeId, origin: Origin, step: Step) {
+    pub(super) fn on_step(
+        &mut self,
+        now: Instant,
+        relay: NodeId,
+        origin: Origin,
+        step: SignalStep,
+    ) {
         let peer = origin.node;
         let crosses_nat = origin.observed != origin.advertised || self.public_address().is_some();
         let state = self.peers.entry(peer).or_default();
@@ -158,16 +164,16 @@ impl Router {
         let has_relayed_link = is_same_process && state.is_relayed();
         let has_direct_link = is_same_process && state.has_working_direct_link();
         match step {
-            Step::Probe => {
+            SignalStep::Probe => {
                 if !has_relayed_link {
                     // The peer's first packet may overtake its selection, and needs a way back.
                     state.relay = Some((relay, origin));
                 }
-                return self.send(relay, Signal::Forward { to: peer, step: Step::Reply });
+                return self.send(relay, Signal::Forward { to: peer, step: SignalStep::Reply });
             }
-            Step::Reply if !state.search.awaits_reply || has_direct_link => return,
-            Step::Reply => (state.search.awaits_reply, state.search.round) = (false, 0),
-            Step::Select => {}
+            SignalStep::Reply if !state.search.awaits_reply || has_direct_link => return,
+            SignalStep::Reply => (state.search.awaits_reply, state.search.round) = (false, 0),
+            SignalStep::Select => {}
         }
         state.relay = Some((relay, origin));
         if has_relayed_link {
@@ -178,13 +184,13 @@ impl Router {
             search.punch_interval = (search.punch_interval * 2).min(MAX_PUNCH_INTERVAL);
             search.punch_at = now + search.punch_interval;
         }
-        if step == Step::Reply {
+        if step == SignalStep::Reply {
             let is_first_reply = !std::mem::replace(&mut search.has_reply, true);
             let prefers_direct = is_first_reply && !crosses_nat && !state.is_connected;
             if prefers_direct {
                 (search.remaining, search.not_before) = (1, now + DIRECT_HEAD_START);
             }
-            self.send(relay, Signal::Forward { to: peer, step: Step::Select });
+            self.send(relay, Signal::Forward { to: peer, step: SignalStep::Select });
             if !has_relayed_link && !prefers_direct {
                 self.actions.push(Action::DialRelayed { peer });
             }

@@ -33,7 +33,7 @@ pub struct Origin {
 /// A step of the three-way handshake that chooses a relay. Append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Step {
+pub enum SignalStep {
     /// Sent through several candidates at once.
     Probe,
     /// Returned through each candidate that delivered a probe.
@@ -53,9 +53,9 @@ pub enum Signal {
     /// The observed address belongs to the sender's host, which has several addresses and is not behind NAT.
     Local(SocketAddr),
     /// Asks a relay to pass a step on.
-    Forward { to: NodeId, step: Step },
+    Forward { to: NodeId, step: SignalStep },
     /// A step that a relay passes on.
-    Forwarded { origin: Origin, step: Step },
+    Forwarded { origin: Origin, step: SignalStep },
 }
 
 impl Signal {

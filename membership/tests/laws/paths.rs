@@ -7,7 +7,9 @@ use std::time::Duration;
 use membership::detector::Timing;
 use membership::id::{Incarnation, NodeId};
 use membership::paths::redial::{DialSchedule, Endpoints, first_dial_delay};
-use membership::paths::{Action, Link, Origin, Process, Route, Router, Signal, Step, Support};
+use membership::paths::{
+    Action, Link, Origin, Process, Route, Router, Signal, SignalStep, Support,
+};
 use membership::time::Instant;
 use membership::wire;
 
@@ -36,7 +38,7 @@ fn router_with(peers: u8) -> Router {
 
 fn selection(process: Process, observed: SocketAddr) -> Signal {
     let origin = Origin { node: FAR, process, advertised: addr(99), observed };
-    Signal::Forwarded { origin, step: Step::Select }
+    Signal::Forwarded { origin, step: SignalStep::Select }
 }
 
 /// Runs one round of the search for [`FAR`], and returns the members that were asked.
@@ -73,8 +75,8 @@ fn restricted_and_older_members_take_no_part_in_relaying() {
     for support in [Support::Restricted, Support::Legacy] {
         let mut router = router_with(1);
         router.connected(NOW, NodeId(2), Link { support, ..direct(2) });
-        router.receive(NOW, NodeId(1), Signal::Forward { to: NodeId(2), step: Step::Probe });
-        router.receive(NOW, NodeId(2), Signal::Forward { to: NodeId(1), step: Step::Probe });
+        router.receive(NOW, NodeId(1), Signal::Forward { to: NodeId(2), step: SignalStep::Probe });
+        router.receive(NOW, NodeId(2), Signal::Forward { to: NodeId(1), step: SignalStep::Probe });
         router.receive(NOW, NodeId(2), selection(PROCESS, addr(200)));
         assert_eq!(search(&mut router, NOW), [NodeId(1)]);
     }
@@ -87,7 +89,7 @@ fn without_nat_a_relay_is_the_second_choice_and_keeps_the_port_check() {
     router.dial_failed(NOW, FAR);
     let dials_relay = [NOW, Instant(1000)].map(|now| {
         router.tick(now);
-        router.receive(now, NodeId(1), Signal::Forwarded { origin, step: Step::Reply });
+        router.receive(now, NodeId(1), Signal::Forwarded { origin, step: SignalStep::Reply });
         router.take_actions().contains(&Action::DialRelayed { peer: FAR })
     });
     assert_eq!(dials_relay, [false, true]);
@@ -173,8 +175,8 @@ fn the_encoding_of_signals_never_changes() {
         (Signal::AddressRequest, &[0]),
         (Signal::Observed(addr(1)), &[1, 0, 10, 0, 0, 1, 7]),
         (Signal::Local(addr(1)), &[2, 0, 10, 0, 0, 1, 7]),
-        (Signal::Forward { to: FAR, step: Step::Probe }, &[3, 99, 0]),
-        (Signal::Forward { to: FAR, step: Step::Reply }, &[3, 99, 1]),
+        (Signal::Forward { to: FAR, step: SignalStep::Probe }, &[3, 99, 0]),
+        (Signal::Forward { to: FAR, step: SignalStep::Reply }, &[3, 99, 1]),
         (selection(PROCESS, addr(2)), &[4, 99, 1, 1, 0, 10, 0, 0, 99, 7, 0, 10, 0, 0, 2, 7, 2]),
     ];
     for (signal, payload) in golden {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use shoal_handle::Changes;
-use shoal_kubernetes::Failure;
+use shoal_kubernetes::ApiFailure;
 use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::view::{Change, Selection, State};
 use shoal_system::lock::locked;
@@ -44,7 +44,7 @@ impl Update {
     }
 }
 
-type Message = Result<Arc<Update>, Failure>;
+type Message = Result<Arc<Update>, ApiFailure>;
 
 struct Feed {
     /// Weak, so that subscribers learn of the end of the task.
@@ -64,7 +64,7 @@ pub(crate) struct Subscription {
 
 impl Feeds {
     /// Subscribes to all objects of a target. The other arguments are used if it has no feed yet.
-    pub(crate) fn subscribe<F: Future<Output = Result<State, Failure>> + Send + 'static>(
+    pub(crate) fn subscribe<F: Future<Output = Result<State, ApiFailure>> + Send + 'static>(
         &self,
         target: &Target,
         revisions: Changes,
@@ -104,7 +104,7 @@ impl Subscription {
                 Ok(message) => return message,
                 Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => {
-                    return Err(Failure::new(500, "the watch has failed: list again"));
+                    return Err(ApiFailure::new(500, "the watch has failed: list again"));
                 }
             }
         }
@@ -115,7 +115,7 @@ impl Subscription {
     }
 }
 
-async fn run<F: Future<Output = Result<State, Failure>>>(
+async fn run<F: Future<Output = Result<State, ApiFailure>>>(
     selection: Selection,
     mut revisions: Changes,
     load: impl Fn() -> F,

@@ -31,19 +31,19 @@ const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 const MAX_ERROR_BYTES: usize = 300;
 
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct SendFailure {
     pub(crate) error: SendError,
     /// An excerpt for admins. It is not stored, because servers quote the URL in it.
     pub(crate) response: String,
 }
 
-impl Failure {
+impl SendFailure {
     fn quote(&mut self, response: &str) {
         self.response = truncate_middle(response, MAX_ERROR_BYTES);
     }
 }
 
-impl From<String> for Failure {
+impl From<String> for SendFailure {
     fn from(reason: String) -> Self {
         let reason = truncate_middle(&reason, MAX_ERROR_BYTES);
         Self { error: SendError { reason, retry_after: Millis::ZERO }, response: String::new() }
@@ -136,7 +136,7 @@ pub(crate) async fn send(
     vault: &Vault,
     target: &NotificationTarget,
     message: Option<&Message>,
-) -> Result<(), Failure> {
+) -> Result<(), SendFailure> {
     let deadline = Instant::now() + Duration::from_millis(REQUEST_TIMEOUT.0);
     let name = notification_target_name(&target.settings.name);
     let url = vault
@@ -177,9 +177,9 @@ pub(crate) async fn send(
     })
 }
 
-fn describe_refusal(status: StatusCode, body: &[u8]) -> Failure {
+fn describe_refusal(status: StatusCode, body: &[u8]) -> SendFailure {
     let hint = if status.is_redirection() { ", and redirects are not followed" } else { "" };
-    let mut failure = Failure::from(format!("the server responded with {status}{hint}"));
+    let mut failure = SendFailure::from(format!("the server responded with {status}{hint}"));
     failure.quote(&String::from_utf8_lossy(body));
     failure
 }

@@ -23,7 +23,7 @@ use shoal_secrets::secret_key::SecretKey;
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::timeout;
 
-use self::catalog::{Catalog, Snapshot, content_tag, object_tag, tombstone_tag};
+use self::catalog::{Catalog, ResticSnapshot, content_tag, object_tag, tombstone_tag};
 pub use self::location::{RestLocation, ResticBackend, ResticLocation};
 pub(crate) use self::process::Process;
 pub use self::process::restic_version;
@@ -120,7 +120,7 @@ fn unique_file(stem: &str) -> Result<String, Error> {
     Ok(format!("{stem}-{:016x}", u64::from_be_bytes(random_bytes()?)))
 }
 
-fn find_omitted(ids: &BTreeSet<String>, snapshots: &[Snapshot]) -> BTreeSet<String> {
+fn find_omitted(ids: &BTreeSet<String>, snapshots: &[ResticSnapshot]) -> BTreeSet<String> {
     let mut omitted = ids.clone();
     for snapshot in snapshots {
         omitted.remove(&snapshot.id);
@@ -232,9 +232,9 @@ impl Restic {
         Ok(Catalog { unreadable, ..Catalog::new(&snapshots) })
     }
 
-    async fn read_snapshots(&self) -> Result<Vec<Snapshot>, Error> {
+    async fn read_snapshots(&self) -> Result<Vec<ResticSnapshot>, Error> {
         let json = self.query(&["snapshots", "--json"]).await?;
-        let snapshots: Option<Vec<Snapshot>> =
+        let snapshots: Option<Vec<ResticSnapshot>> =
             serde_json::from_slice(&json).map_err(|error| self.launcher.error("list", error))?;
         Ok(snapshots.unwrap_or_default())
     }
@@ -255,7 +255,7 @@ impl Restic {
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
-        Ok(self.catalog().await?.objects.get(name).map(Snapshot::content))
+        Ok(self.catalog().await?.objects.get(name).map(ResticSnapshot::content))
     }
 
     /// Snapshots share their data, so all sizes are 0.
@@ -267,7 +267,7 @@ impl Restic {
 
     /// The object is on restic's command line, so it must be small and encrypted.
     pub(crate) async fn put(&self, name: &str, object: &[u8]) -> Result<(), Error> {
-        let version = self.catalog().await?.objects.get(name).map_or(0, Snapshot::version);
+        let version = self.catalog().await?.objects.get(name).map_or(0, ResticSnapshot::version);
         let mut tags = vec![object_tag(name), content_tag(version.saturating_add(1), object)];
         if let Some(backup) = BackupId::from_object_name(name)
             && name.starts_with(MANIFESTS)
@@ -280,7 +280,7 @@ impl Restic {
         self.catalog()
             .await?
             .objects
-            .insert(name.to_owned(), Snapshot { id, tags: Some(tags), paths: None });
+            .insert(name.to_owned(), ResticSnapshot { id, tags: Some(tags), paths: None });
         Ok(())
     }
 

@@ -48,7 +48,7 @@ const MARKER_POLICY: RetryPolicy = RetryPolicy { retries: 2, timeout: Duration::
 /// The backoff adds up to more than a minute, so that a transfer survives a restart of the server.
 const TRANSFER_POLICY: RetryPolicy = RetryPolicy { retries: 8, timeout: Duration::from_secs(180) };
 
-enum Failure {
+enum RequestFailure {
     NoSuchKey,
     Transient(String),
     Permanent(String),
@@ -157,9 +157,9 @@ impl Bucket {
             let attempt = Box::pin(self.send_once(request, body.clone(), &progress));
             let reason = match progress.unless_idle(policy.timeout, attempt).await {
                 Some(Ok(body)) => return Ok(Some(body)),
-                Some(Err(Failure::NoSuchKey)) => return Ok(None),
-                Some(Err(Failure::Permanent(reason))) => return Err(reason),
-                Some(Err(Failure::Transient(reason))) => reason,
+                Some(Err(RequestFailure::NoSuchKey)) => return Ok(None),
+                Some(Err(RequestFailure::Permanent(reason))) => return Err(reason),
+                Some(Err(RequestFailure::Transient(reason))) => reason,
                 None => format!("{} did not respond within {:?}", self.host, policy.timeout),
             };
             if retries == policy.retries {
@@ -178,7 +178,7 @@ impl Bucket {
         request: &CanonicalRequest,
         body: Bytes,
         progress: &Progress,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Bytes, RequestFailure> {
         let endpoint = self.location.endpoint.trim_end_matches('/');
         let uri = format!("{endpoint}{}?{}", request.path, request.query);
         let mut builder = Request::builder().method(&request.method).uri(uri.trim_end_matches('?'));
@@ -187,8 +187,9 @@ impl Bucket {
         }
         let request = builder
             .body(progress.body(body))
-            .map_err(|error| Failure::Permanent(error.to_string()))?;
-        let interrupted = |cause: String| Failure::Transient(format!("{}: {cause}", self.host));
+            .map_err(|error| RequestFailure::Permanent(error.to_string()))?;
+        let interrupted =
+            |cause: String| RequestFailure::Transient(format!("{}: {cause}", self.host));
         let response =
             self.client.request(request).await.map_err(|error| interrupted(root_cause(&error)))?;
         if response.headers().get("x-amz-delete-marker").is_some_and(|value| value == "true") {
@@ -205,7 +206,7 @@ impl Bucket {
 }
 
 /// A server that fails after it has sent the status 200 puts the error in the body. No object begins like XML.
-fn check_response(status: StatusCode, body: Bytes) -> Result<Bytes, Failure> {
+fn check_response(status: StatusCode, body: Bytes) -> Result<Bytes, RequestFailure> {
     let is_xml = body.trim_ascii_start().starts_with(b"<");
     let document = if is_xml { String::from_utf8_lossy(&body).into_owned() } else { String::new() };
     let code = xml::text(&document, "Code");
@@ -218,12 +219,12 @@ fn check_response(status: StatusCode, body: Bytes) -> Result<Bytes, Failure> {
         reason.extend(detail.map(|detail| format!(": {detail:.300}")));
     }
     Err(match (status.as_u16(), code.as_deref()) {
-        (404, Some("NoSuchKey")) => Failure::NoSuchKey,
-        (501 | 507, _) => Failure::Permanent(reason),
+        (404, Some("NoSuchKey")) => RequestFailure::NoSuchKey,
+        (501 | 507, _) => RequestFailure::Permanent(reason),
         (200..300 | 408 | 429 | 500.., _)
         | (_, Some("RequestTimeout" | "OperationAborted" | "IncompleteBody" | "BadDigest")) => {
-            Failure::Transient(reason)
+            RequestFailure::Transient(reason)
         }
-        _ => Failure::Permanent(reason),
+        _ => RequestFailure::Permanent(reason),
     })
 }

@@ -36,7 +36,7 @@ const SLOT_NAME: &str = "the node's key";
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxedError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The content of [`LOCKED_FILE`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,11 +60,11 @@ impl LockedKey {
         if key.v > 1 { Err("it was written by a newer shoal".to_owned()) } else { Ok(Some(key)) }
     }
 
-    fn new(key: &NodeKey, unlock_keys: &[SecretKey]) -> Result<Self, Failure> {
+    fn new(key: &NodeKey, unlock_keys: &[SecretKey]) -> Result<Self, BoxedError> {
         let slot = |unlock_key: &SecretKey| {
             Ok(STANDARD.encode(unlock_key.vault().encrypt(SLOT_NAME, key.pkcs8())?.bytes()))
         };
-        let slots = unlock_keys.iter().map(slot).collect::<Result<_, Failure>>()?;
+        let slots = unlock_keys.iter().map(slot).collect::<Result<_, BoxedError>>()?;
         Ok(Self { v: 1, node: key.id().to_string(), slots })
     }
 
@@ -173,7 +173,10 @@ impl KeyLock {
     }
 
     /// Each step leaves a directory from which the node can start. Returns a warning.
-    async fn apply(&self, cluster_key: Option<&RedactedBytes>) -> Result<Option<String>, Failure> {
+    async fn apply(
+        &self,
+        cluster_key: Option<&RedactedBytes>,
+    ) -> Result<Option<String>, BoxedError> {
         let mut keys = Vec::from_iter(self.host_key.clone());
         if let Some(key) = cluster_key {
             keys.push(SecretKey::parse(std::str::from_utf8(

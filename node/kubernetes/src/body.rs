@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 
-use crate::failure::Failure;
+use crate::failure::ApiFailure;
 use crate::json::Json;
 use crate::resources::Resource;
 use crate::schema::{self, Field, Form, Scalar, Shape, Type};
@@ -19,9 +19,9 @@ const MAGIC: &[u8] = b"k8s\0";
 ///
 /// # Errors
 /// The body is too large or malformed.
-pub fn decode(content_type: &str, bytes: &[u8]) -> Result<Value, Failure> {
+pub fn decode(content_type: &str, bytes: &[u8]) -> Result<Value, ApiFailure> {
     let too_large = || {
-        Failure::new(
+        ApiFailure::new(
             413,
             format!("a request has at most {MAX_BYTES} bytes and {MAX_VALUES} values"),
         )
@@ -33,7 +33,7 @@ pub fn decode(content_type: &str, bytes: &[u8]) -> Result<Value, Failure> {
         let mut decoder = Decoder { budget: MAX_VALUES };
         return decoder.envelope(bytes).ok_or_else(|| match decoder.budget {
             0 => too_large(),
-            _ => Failure::bad_request("the request body is not a valid protobuf object"),
+            _ => ApiFailure::bad_request("the request body is not a valid protobuf object"),
         });
     }
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
@@ -44,8 +44,8 @@ pub fn decode(content_type: &str, bytes: &[u8]) -> Result<Value, Failure> {
         return Err(too_large());
     }
     serde_json::from_slice(bytes).map_err(|error| match content_type.contains("yaml") {
-        true => Failure::new(415, "YAML is not supported: send JSON, as kubectl and helm do"),
-        false => Failure::bad_request(format!("the request body is not valid JSON: {error}")),
+        true => ApiFailure::new(415, "YAML is not supported: send JSON, as kubectl and helm do"),
+        false => ApiFailure::bad_request(format!("the request body is not valid JSON: {error}")),
     })
 }
 

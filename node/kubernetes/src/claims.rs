@@ -15,7 +15,7 @@ use crate::json::Json;
 use crate::resources::Target;
 use crate::stored::Stored;
 use crate::view::{Document, Workload};
-use crate::{Failure, Resource, commands, names, translate};
+use crate::{ApiFailure, Resource, commands, names, translate};
 
 pub const KIND: &str = "PersistentVolumeClaim";
 
@@ -28,7 +28,7 @@ pub fn find_missing(
     workload: &Value,
     replicas: u64,
     existing: &[Document],
-) -> Result<Vec<(Target, Stored)>, Failure> {
+) -> Result<Vec<(Target, Stored)>, ApiFailure> {
     let existing = BTreeSet::from_iter(existing.iter().map(|claim| claim.stored.object.name()));
     let missing = translate::template_claims(workload, replicas)
         .filter(|claim| !existing.contains(claim.name()));

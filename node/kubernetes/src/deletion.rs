@@ -11,7 +11,7 @@ use shoal_model::spec::disruption::BudgetStatus;
 use crate::json::Json;
 use crate::resources::{Storage, Target};
 use crate::view::{self, Document, State, Workload};
-use crate::{Failure, names};
+use crate::{ApiFailure, names};
 
 #[derive(Debug)]
 pub enum Deletion<'a> {
@@ -35,22 +35,22 @@ pub fn plan<'a>(
     target: &Target,
     options: &Value,
     state: &'a State,
-) -> Result<(Deletion<'a>, String), Failure> {
+) -> Result<(Deletion<'a>, String), ApiFailure> {
     let Target { resource, name, .. } = target;
-    let not_found = || Failure::not_found(resource, name);
+    let not_found = || ApiFailure::not_found(resource, name);
     let object = view::find(resource, state, name).ok_or_else(not_found)?;
     let metadata = &object["metadata"];
     let mut preconditions = options["preconditions"].entries();
     if let Some((field, _)) =
         preconditions.find(|(field, value)| value.is_set() && metadata[field] != **value)
     {
-        return Err(Failure::new(
+        return Err(ApiFailure::new(
             409,
             format!("Precondition failed: {resource} {name:?} has another {field}"),
         ));
     }
     let refuse = |text: &str| {
-        Err(Failure::invalid(resource, name, "metadata", format!("Forbidden: {text}")))
+        Err(ApiFailure::invalid(resource, name, "metadata", format!("Forbidden: {text}")))
     };
     let is_named =
         |workload: &&Workload| workload.stored.kind() == resource.kind && workload.name() == name;
@@ -116,7 +116,11 @@ pub fn is_healthy(pod: &Value) -> bool {
 }
 
 /// Refuses the eviction of a pod that one of its `budgets` protects.
-pub fn check_budgets(state: &State, pod: &Value, budgets: &[BudgetStatus]) -> Result<(), Failure> {
+pub fn check_budgets(
+    state: &State,
+    pod: &Value,
+    budgets: &[BudgetStatus],
+) -> Result<(), ApiFailure> {
     let Some(location) = view::locate(state, pod.name()) else { return Ok(()) };
     let workload = state.runs().find(|workload| workload.service.info.id == location.slot.service);
     let host = state.members.iter().find(|member| Some(member.id) == location.node);
@@ -137,5 +141,5 @@ pub fn check_budgets(state: &State, pod: &Value, budgets: &[BudgetStatus]) -> Re
         (false, _) => false,
     };
     let refusing = budgets.iter().find(refuses);
-    refusing.map_or(Ok(()), |budget| Err(Failure::over_budget(&budget.to_string())))
+    refusing.map_or(Ok(()), |budget| Err(ApiFailure::over_budget(&budget.to_string())))
 }

@@ -13,14 +13,14 @@ const MAX_LISTED: usize = 20;
 const MAX_MESSAGE_BYTES: usize = 600;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct ApiFailure {
     pub code: u16,
     pub reason: &'static str,
     pub message: String,
     details: Option<Box<Value>>,
 }
 
-impl Failure {
+impl ApiFailure {
     pub fn new(code: u16, message: impl Into<String>) -> Self {
         let reason = match code {
             400 => "BadRequest",
@@ -233,7 +233,7 @@ impl Findings {
     ///
     /// # Errors
     /// The object has a problem.
-    pub fn finish(self, resource: &Resource, name: &str) -> Result<Vec<String>, Failure> {
+    pub fn finish(self, resource: &Resource, name: &str) -> Result<Vec<String>, ApiFailure> {
         if !self.problems.is_empty() {
             return Err(self.failure(resource, name));
         }
@@ -247,7 +247,7 @@ impl Findings {
             .collect())
     }
 
-    fn failure(&self, resource: &Resource, name: &str) -> Failure {
+    fn failure(&self, resource: &Resource, name: &str) -> ApiFailure {
         let name = truncate_middle(name, MAX_MESSAGE_BYTES);
         let lines = self.problems.iter().map(|(path, _, message)| format!("{path}: {message}"));
         let lines = Vec::from_iter(lines).join(", ");
@@ -257,9 +257,9 @@ impl Findings {
             if resource.group.is_empty() { String::new() } else { format!(".{}", resource.group) };
         let causes = self.problems.iter().map(|(field, reason, message)| json!({ "reason": reason, "message": message, "field": field }));
         let details = json!({ "name": name, "group": resource.group, "kind": kind, "causes": Vec::from_iter(causes) });
-        Failure {
+        ApiFailure {
             details: Some(details.into()),
-            ..Failure::new(422, format!("{kind}{group} {name:?} is invalid: {list}"))
+            ..ApiFailure::new(422, format!("{kind}{group} {name:?} is invalid: {list}"))
         }
     }
 }

@@ -39,7 +39,7 @@ mod time;
 pub mod translate;
 pub mod view;
 
-pub use failure::Failure;
+pub use failure::ApiFailure;
 pub use resources::Resource;
 
 #[cfg(test)]

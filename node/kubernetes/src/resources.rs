@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::failure::Failure;
+use crate::failure::ApiFailure;
 use crate::names;
 
 /// Where the objects of a resource come from.
@@ -186,7 +186,7 @@ impl Resource {
 
     /// # Errors
     /// Clients cannot write objects of this resource.
-    pub fn require_writable(&self, name: &str) -> Result<(), Failure> {
+    pub fn require_writable(&self, name: &str) -> Result<(), ApiFailure> {
         let reason = match (self.storage, self.kind) {
             (Document | Workload | Members, _) => return Ok(()),
             (Refused(reason), _) => reason,
@@ -196,7 +196,7 @@ impl Resource {
             }
             (View | Review, _) => "these objects are computed from others, and cannot be changed",
         };
-        Err(Failure::invalid(self, name, "kind", format!("Forbidden: {reason}")))
+        Err(ApiFailure::invalid(self, name, "kind", format!("Forbidden: {reason}")))
     }
 }
 

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::failure::Failure;
+use crate::failure::ApiFailure;
 use crate::json::{Json, plain};
 use crate::manifest::LabelSelector;
 
@@ -76,7 +76,7 @@ impl Selector {
     ///
     /// # Errors
     /// Quotes the term that is invalid.
-    pub fn parse(text: &str) -> Result<Self, Failure> {
+    pub fn parse(text: &str) -> Result<Self, ApiFailure> {
         let mut is_in_set = false;
         let terms = text.split(|character| {
             is_in_set = character == '(' || is_in_set && character != ')';
@@ -84,7 +84,7 @@ impl Selector {
         });
         let parse = |term| {
             Requirement::parse(term).ok_or_else(|| {
-                Failure::bad_request(format!("unable to parse requirement: {term:?}"))
+                ApiFailure::bad_request(format!("unable to parse requirement: {term:?}"))
             })
         };
         terms
@@ -97,10 +97,10 @@ impl Selector {
 
     /// # Errors
     /// The selector is invalid, or names a field that cannot be selected.
-    pub fn parse_fields(kind: &str, text: &str) -> Result<Self, Failure> {
+    pub fn parse_fields(kind: &str, text: &str) -> Result<Self, ApiFailure> {
         let selector = Self::parse(text)?;
         if selector.0.iter().any(|term| term.values.is_none()) {
-            return Err(Failure::bad_request(format!(
+            return Err(ApiFailure::bad_request(format!(
                 "invalid selector: {text:?}: compare each field with = or !="
             )));
         }
@@ -108,7 +108,7 @@ impl Selector {
             [&["metadata.name", "metadata.namespace"][..], selectable_fields(kind)].concat();
         match selector.0.iter().find(|term| !known.contains(&term.key.as_str())) {
             Some(term) => {
-                Err(Failure::bad_request(format!("field label not supported: {}", term.key)))
+                Err(ApiFailure::bad_request(format!("field label not supported: {}", term.key)))
             }
             None => Ok(selector),
         }

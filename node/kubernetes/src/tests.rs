@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use crate::admit::{Admitted, Change, Current, Validation, admit};
-use crate::failure::{Failure, Findings};
+use crate::failure::{ApiFailure, Findings};
 use crate::json::Json;
 use crate::patch::PatchKind;
 use crate::resources::{ALL, Resource, Storage, Target};
@@ -26,7 +26,7 @@ pub(crate) fn write(
     kind: &str,
     change: &Change,
     current: Option<&Admitted>,
-) -> Result<(Admitted, Translation), Failure> {
+) -> Result<(Admitted, Translation), ApiFailure> {
     let target = Target::new(Resource::known(kind), "shop", "web");
     let current = current.map(|admitted| Current {
         stored: admitted.stored.clone(),
@@ -37,7 +37,7 @@ pub(crate) fn write(
     Ok((admitted, translation))
 }
 
-pub(crate) fn create(object: Value) -> Result<(Admitted, Translation), Failure> {
+pub(crate) fn create(object: Value) -> Result<(Admitted, Translation), ApiFailure> {
     write(object.clone()["kind"].text(), &Change::Create(object), None)
 }
 
@@ -322,7 +322,7 @@ fn a_claim_has_a_size_only_if_its_workload_asks_for_one() {
     assert_eq!(label(Some("large")), None);
 }
 
-fn apply(manager: &str, data: &Value, current: Option<&Admitted>) -> Result<Admitted, Failure> {
+fn apply(manager: &str, data: &Value, current: Option<&Admitted>) -> Result<Admitted, ApiFailure> {
     let object = json!({ "apiVersion": "v1", "kind": "ConfigMap", "data": data });
     write(
         "ConfigMap",

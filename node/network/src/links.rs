@@ -26,7 +26,7 @@ use rtnetlink::{
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::devices::{WIREGUARD, is_ours};
 use shoal_packet_rules::desired::Tunnel;
-use shoal_packet_rules::repair::{Link, LinkKind, Step, mark};
+use shoal_packet_rules::repair::{Link, LinkKind, RepairStep, mark};
 use shoal_packet_rules::wireguard::ObservedDevice;
 
 use super::NetworkError;
@@ -243,66 +243,70 @@ impl Kernel {
     /// Applies one repair step.
     pub(super) async fn apply(
         &mut self,
-        step: &Step,
+        step: &RepairStep,
         scan: &KernelScan,
     ) -> Result<(), NetworkError> {
         let links = self.handle.link();
         match step {
-            Step::Delete { link } => links.del(scan.index(link)?).execute().await?,
-            Step::CreateBridge { bridge, mtu } => {
+            RepairStep::Delete { link } => links.del(scan.index(link)?).execute().await?,
+            RepairStep::CreateBridge { bridge, mtu } => {
                 let new = LinkBridge::new(bridge).mtu(*mtu).up().build();
                 links.add(new).execute().await?;
                 let named = LinkUnspec::new_with_name(bridge).alias(mark(bridge)).build();
                 links.set(named).execute().await?;
             }
-            Step::Address { link, address, prefix } => {
+            RepairStep::Address { link, address, prefix } => {
                 let index = scan.index(link)?;
                 self.handle.address().add(index, *address, *prefix).execute().await?;
             }
-            Step::CreateTunnel { tunnel, bridge, mtu } => {
+            RepairStep::CreateTunnel { tunnel, bridge, mtu } => {
                 self.make_tunnel(tunnel, bridge, *mtu, scan).await?;
             }
-            Step::Attach { port, bridge } => {
+            RepairStep::Attach { port, bridge } => {
                 let index = scan.index(port)?;
                 let plugged =
                     LinkUnspec::new_with_index(index).controller(scan.index(bridge)?).build();
                 links.set(plugged).execute().await?;
             }
-            Step::Mtu { link, mtu } => {
+            RepairStep::Mtu { link, mtu } => {
                 let index = scan.index(link)?;
                 links.set(LinkUnspec::new_with_index(index).mtu(*mtu).build()).execute().await?;
             }
-            Step::Up { link } => {
+            RepairStep::Up { link } => {
                 let index = scan.index(link)?;
                 links.set(LinkUnspec::new_with_index(index).up().build()).execute().await?;
             }
-            Step::MarkPort { port, bridge } => {
+            RepairStep::MarkPort { port, bridge } => {
                 let index = scan.index(port)?;
                 let named = LinkUnspec::new_with_index(index).alias(mark(bridge)).build();
                 links.set(named).execute().await?;
                 let hairpin = LinkBridgePort::new(index).hairpin(true).build();
                 links.set_port(hairpin).execute().await?;
             }
-            Step::Isolate { port } => {
+            RepairStep::Isolate { port } => {
                 let isolated = LinkBridgePort::new(scan.index(port)?).isolated(true).build();
                 links.set_port(isolated).execute().await?;
             }
-            Step::AddLocalRoute { bridge, range, from } => {
+            RepairStep::AddLocalRoute { bridge, range, from } => {
                 let route = local_route(scan.index(bridge)?, *range).pref_source(*from).build();
                 self.handle.route().add(route).replace().execute().await?;
             }
-            Step::RemoveLocalRoute { bridge, range } => {
+            RepairStep::RemoveLocalRoute { bridge, range } => {
                 let route = local_route(scan.index(bridge)?, *range).build();
                 self.handle.route().del(route).execute().await?;
             }
-            Step::AddFloodPeer { tunnel, peer } => self.flood(scan.index(tunnel)?, *peer).await?,
-            Step::RemoveFloodPeer { tunnel, peer } => {
+            RepairStep::AddFloodPeer { tunnel, peer } => {
+                self.flood(scan.index(tunnel)?, *peer).await?
+            }
+            RepairStep::RemoveFloodPeer { tunnel, peer } => {
                 let entry = fdb_entry(scan.index(tunnel)?, &FLOOD_MAC, *peer);
                 self.handle.neighbours().del(entry).execute().await?;
             }
-            Step::FlushLearned { tunnel, peer } => self.unlearn(scan.index(tunnel)?, *peer).await?,
-            Step::SetSysctl { path, value } => write_sysctl(path, value)?,
-            Step::Wireguard(change) => self.apply_wireguard_change(change, scan).await?,
+            RepairStep::FlushLearned { tunnel, peer } => {
+                self.unlearn(scan.index(tunnel)?, *peer).await?
+            }
+            RepairStep::SetSysctl { path, value } => write_sysctl(path, value)?,
+            RepairStep::Wireguard(change) => self.apply_wireguard_change(change, scan).await?,
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ use shoal_model::io::network::devices::{DEFAULT_MTU, ENCRYPTED, IPV6_PROXY_PORT}
 use shoal_model::io::network::policy::PolicyRules;
 use shoal_model::slot::Protocol;
 use shoal_packet_rules::desired::{DesiredKernelState, Host, desired_state};
-use shoal_packet_rules::repair::{KernelState, Step, repair};
+use shoal_packet_rules::repair::{KernelState, RepairStep, repair};
 use shoal_packet_rules::wireguard::{ObservedDevice, transports};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
@@ -305,9 +305,11 @@ impl NetworkDriver {
                 }
             }
         }
-        let (usual, rest): (Vec<Step>, Vec<Step>) = applied.into_iter().partition(Step::is_routine);
-        let text =
-            |steps: &[Step]| steps.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let (usual, rest): (Vec<RepairStep>, Vec<RepairStep>) =
+            applied.into_iter().partition(RepairStep::is_routine);
+        let text = |steps: &[RepairStep]| {
+            steps.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+        };
         if !usual.is_empty() {
             debug!("networks: {}", text(&usual));
         }
@@ -324,7 +326,7 @@ impl NetworkDriver {
     async fn pass(
         &mut self,
         config: &DesiredNetworkConfig,
-        applied: &mut Vec<Step>,
+        applied: &mut Vec<RepairStep>,
     ) -> Result<(DesiredKernelState, bool), NetworkError> {
         let scan = self.kernel.scan().await?;
         self.host.path_mtu = scan.mtus.get(&self.host.address).copied().unwrap_or(DEFAULT_MTU);

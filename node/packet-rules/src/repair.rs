@@ -74,7 +74,7 @@ pub enum LinkKind {
 
 /// A change to the kernel state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum RepairStep {
     Delete {
         link: String,
     },
@@ -140,7 +140,7 @@ pub enum Step {
     Wireguard(Change),
 }
 
-impl Step {
+impl RepairStep {
     /// Whether the step is a routine result of containers and hosts coming and going, rather than a repair.
     pub fn is_routine(&self) -> bool {
         if let Self::Wireguard(change) = self {
@@ -158,7 +158,7 @@ impl Step {
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for RepairStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Delete { link } => write!(f, "delete device {link}"),
@@ -190,12 +190,12 @@ impl fmt::Display for Step {
 }
 
 /// Returns the steps to apply, in order. The list is empty if the kernel is already in the desired state.
-pub fn repair(desired: &DesiredKernelState, observed: &KernelState) -> Vec<Step> {
+pub fn repair(desired: &DesiredKernelState, observed: &KernelState) -> Vec<RepairStep> {
     let mut steps = Vec::new();
     // These come first, because a device whose IPv6 is switched off refuses addresses, routes and tunnels.
     for (path, value) in &desired.sysctls {
         if observed.sysctls.get(path).is_some_and(|current| current != value) {
-            steps.push(Step::SetSysctl { path: path.clone(), value: value.clone() });
+            steps.push(RepairStep::SetSysctl { path: path.clone(), value: value.clone() });
         }
     }
     remove_surplus(desired, observed, &mut steps);
@@ -203,7 +203,7 @@ pub fn repair(desired: &DesiredKernelState, observed: &KernelState) -> Vec<Step>
         && let Some(link) = observed.links.get(&device.name)
     {
         if link.mtu != device.mtu {
-            steps.push(Step::Mtu { link: device.name.clone(), mtu: device.mtu });
+            steps.push(RepairStep::Mtu { link: device.name.clone(), mtu: device.mtu });
         }
         ensure_address_and_up(&device.name, link, device.address, device.prefix, &mut steps);
     }
@@ -225,7 +225,10 @@ pub fn repair(desired: &DesiredKernelState, observed: &KernelState) -> Vec<Step>
                 }
             }
             None if observed.missing_bridges.contains(&overlay.bridge) => {
-                steps.push(Step::CreateBridge { bridge: overlay.bridge.clone(), mtu: overlay.mtu })
+                steps.push(RepairStep::CreateBridge {
+                    bridge: overlay.bridge.clone(),
+                    mtu: overlay.mtu,
+                })
             }
             // The engine creates the bridge when the first container attaches.
             None => {}
@@ -240,18 +243,22 @@ pub(crate) fn ensure_address_and_up(
     link: &Link,
     address: IpAddr,
     prefix: u8,
-    steps: &mut Vec<Step>,
+    steps: &mut Vec<RepairStep>,
 ) {
     if !link.addresses.iter().any(|(has, _)| *has == address) {
-        steps.push(Step::Address { link: name.to_owned(), address, prefix });
+        steps.push(RepairStep::Address { link: name.to_owned(), address, prefix });
     }
     if !link.up {
-        steps.push(Step::Up { link: name.to_owned() });
+        steps.push(RepairStep::Up { link: name.to_owned() });
     }
 }
 
 /// Removes shoal's devices and local routes that are no longer desired.
-fn remove_surplus(desired: &DesiredKernelState, observed: &KernelState, steps: &mut Vec<Step>) {
+fn remove_surplus(
+    desired: &DesiredKernelState,
+    observed: &KernelState,
+    steps: &mut Vec<RepairStep>,
+) {
     let tunnels: BTreeSet<&str> = desired
         .overlays
         .values()
@@ -269,24 +276,24 @@ fn remove_surplus(desired: &DesiredKernelState, observed: &KernelState, steps: &
         // All of these must be gone before the first replacement can bind their port.
         let blocks_port = link.requires_checksums && tunnels.contains(name.as_str());
         if (ours && !is_desired) || blocks_port {
-            steps.push(Step::Delete { link: name.clone() });
+            steps.push(RepairStep::Delete { link: name.clone() });
             continue;
         }
         for (range, _) in &link.local_routes {
             let kept = desired.overlays.get(name).is_some_and(|o| o.virtual_range == *range);
             if !kept {
-                steps.push(Step::RemoveLocalRoute { bridge: name.clone(), range: *range });
+                steps.push(RepairStep::RemoveLocalRoute { bridge: name.clone(), range: *range });
             }
         }
     }
     // Delete it after the tunnels, which the kernel would otherwise remove along with it.
     let encrypting = observed.links.get(WIREGUARD).filter(|link| link.kind == LinkKind::Wireguard);
     if encrypting.is_some() && desired.wireguard.is_none() {
-        steps.push(Step::Delete { link: WIREGUARD.to_owned() });
+        steps.push(RepairStep::Delete { link: WIREGUARD.to_owned() });
     }
 }
 
-fn reconcile_bridge(overlay: &Overlay, link: &Link, steps: &mut Vec<Step>) {
+fn reconcile_bridge(overlay: &Overlay, link: &Link, steps: &mut Vec<RepairStep>) {
     let bridge = || overlay.bridge.clone();
     ensure_address_and_up(
         &overlay.bridge,
@@ -301,7 +308,7 @@ fn reconcile_bridge(overlay: &Overlay, link: &Link, steps: &mut Vec<Step>) {
     let is_safe = !within(overlay.virtual_range, overlay.gateway)
         && overlay.virtual_range.prefix > overlay.subnet.prefix;
     if is_safe && !link.local_routes.contains(&local_route) {
-        steps.push(Step::AddLocalRoute {
+        steps.push(RepairStep::AddLocalRoute {
             bridge: bridge(),
             range: overlay.virtual_range,
             from: overlay.gateway,
@@ -314,7 +321,7 @@ pub fn mark(bridge: &str) -> String {
     format!("{MARK} {bridge}")
 }
 
-fn reconcile_ports(overlay: &Overlay, observed: &KernelState, steps: &mut Vec<Step>) {
+fn reconcile_ports(overlay: &Overlay, observed: &KernelState, steps: &mut Vec<RepairStep>) {
     let mark = mark(&overlay.bridge);
     for (name, link) in &observed.links {
         if overlay.tunnels().any(|tunnel| tunnel.name == *name) || link.kind != LinkKind::Other {
@@ -323,10 +330,13 @@ fn reconcile_ports(overlay: &Overlay, observed: &KernelState, steps: &mut Vec<St
         let marked = link.alias.as_deref() == Some(&mark);
         if link.bridge.as_deref() == Some(&overlay.bridge) {
             if !marked || !link.hairpin {
-                steps.push(Step::MarkPort { port: name.clone(), bridge: overlay.bridge.clone() });
+                steps.push(RepairStep::MarkPort {
+                    port: name.clone(),
+                    bridge: overlay.bridge.clone(),
+                });
             }
         } else if marked && link.bridge.is_none() {
-            steps.push(Step::Attach { port: name.clone(), bridge: overlay.bridge.clone() });
+            steps.push(RepairStep::Attach { port: name.clone(), bridge: overlay.bridge.clone() });
         }
     }
 }
@@ -335,10 +345,10 @@ fn reconcile_tunnel(
     overlay: &Overlay,
     tunnel: &Tunnel,
     observed: &KernelState,
-    steps: &mut Vec<Step>,
+    steps: &mut Vec<RepairStep>,
 ) {
     let name = || tunnel.name.clone();
-    let make = || Step::CreateTunnel {
+    let make = || RepairStep::CreateTunnel {
         tunnel: tunnel.clone(),
         bridge: overlay.bridge.clone(),
         mtu: overlay.mtu,
@@ -356,31 +366,31 @@ fn reconcile_tunnel(
     };
     let same = LinkKind::Tunnel { vni: tunnel.vni, port: tunnel.port, local: Some(tunnel.local) };
     if link.kind != same {
-        steps.push(Step::Delete { link: name() });
+        steps.push(RepairStep::Delete { link: name() });
         steps.push(make());
         return;
     }
     if link.bridge.as_deref() != Some(&overlay.bridge) {
-        steps.push(Step::Attach { port: name(), bridge: overlay.bridge.clone() });
+        steps.push(RepairStep::Attach { port: name(), bridge: overlay.bridge.clone() });
     }
     // Split horizon: every host floods to all others itself, so a frame that passed between the two tunnels would loop.
     if overlay.quic_tunnel.is_some() && !link.isolated {
-        steps.push(Step::Isolate { port: name() });
+        steps.push(RepairStep::Isolate { port: name() });
     }
     if link.mtu != overlay.mtu {
-        steps.push(Step::Mtu { link: name(), mtu: overlay.mtu });
+        steps.push(RepairStep::Mtu { link: name(), mtu: overlay.mtu });
     }
     if !link.up {
-        steps.push(Step::Up { link: name() });
+        steps.push(RepairStep::Up { link: name() });
     }
     for peer in tunnel.peers.difference(&link.floods) {
-        steps.push(Step::AddFloodPeer { tunnel: name(), peer: *peer });
+        steps.push(RepairStep::AddFloodPeer { tunnel: name(), peer: *peer });
     }
     for peer in link.floods.difference(&tunnel.peers) {
-        steps.push(Step::RemoveFloodPeer { tunnel: name(), peer: *peer });
+        steps.push(RepairStep::RemoveFloodPeer { tunnel: name(), peer: *peer });
     }
     for peer in link.learned.difference(&tunnel.peers) {
-        steps.push(Step::FlushLearned { tunnel: name(), peer: *peer });
+        steps.push(RepairStep::FlushLearned { tunnel: name(), peer: *peer });
     }
 }
 

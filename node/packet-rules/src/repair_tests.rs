@@ -90,74 +90,74 @@ fn from_engine() -> KernelState {
 }
 
 /// Simulates the kernel applying a step.
-fn apply(observed: &mut KernelState, step: Step) {
+fn apply(observed: &mut KernelState, step: RepairStep) {
     let link = |observed: &mut KernelState, name: &str, change: &dyn Fn(&mut Link)| {
         if let Some(link) = observed.links.get_mut(name) {
             change(link);
         }
     };
     match step {
-        Step::Delete { link } => {
+        RepairStep::Delete { link } => {
             observed.links.remove(&link);
             for other in observed.links.values_mut().filter(|l| l.bridge.as_ref() == Some(&link)) {
                 other.bridge = None;
             }
         }
-        Step::CreateBridge { bridge, mtu } => {
+        RepairStep::CreateBridge { bridge, mtu } => {
             observed.missing_bridges.remove(&bridge);
             let alias = Some(mark(&bridge));
             let created = Link { kind: LinkKind::Bridge, mtu, alias, ..Link::default() };
             observed.links.insert(bridge, created);
         }
-        Step::Address { link: name, address, prefix } => {
+        RepairStep::Address { link: name, address, prefix } => {
             link(observed, &name, &|l| {
                 let _ = l.addresses.insert((address, prefix));
             });
         }
-        Step::CreateTunnel { tunnel, bridge, mtu } => {
+        RepairStep::CreateTunnel { tunnel, bridge, mtu } => {
             let Tunnel { name, vni, port, local, .. } = tunnel;
             let kind = LinkKind::Tunnel { vni, port, local: Some(local) };
             let alias = Some(mark(&bridge));
             let created = Link { kind, mtu, alias, bridge: Some(bridge), ..Link::default() };
             assert!(observed.links.insert(name, created).is_none(), "device already exists");
         }
-        Step::Attach { port, bridge } => {
+        RepairStep::Attach { port, bridge } => {
             link(observed, &port, &|l| l.bridge = Some(bridge.clone()));
         }
-        Step::Mtu { link: name, mtu } => link(observed, &name, &|l| l.mtu = mtu),
-        Step::Isolate { port } => link(observed, &port, &|port| port.isolated = true),
-        Step::Up { link: name } => link(observed, &name, &|l| l.up = true),
-        Step::MarkPort { port, bridge } => link(observed, &port, &|l| {
+        RepairStep::Mtu { link: name, mtu } => link(observed, &name, &|l| l.mtu = mtu),
+        RepairStep::Isolate { port } => link(observed, &port, &|port| port.isolated = true),
+        RepairStep::Up { link: name } => link(observed, &name, &|l| l.up = true),
+        RepairStep::MarkPort { port, bridge } => link(observed, &port, &|l| {
             l.alias = Some(mark(&bridge));
             l.hairpin = true;
         }),
-        Step::AddLocalRoute { bridge, range, from } => {
+        RepairStep::AddLocalRoute { bridge, range, from } => {
             link(observed, &bridge, &|l| {
                 let _ = l.local_routes.insert((range, Some(from)));
             });
         }
-        Step::RemoveLocalRoute { bridge, range } => {
+        RepairStep::RemoveLocalRoute { bridge, range } => {
             link(observed, &bridge, &|l| l.local_routes.retain(|(own, _)| *own != range));
         }
-        Step::AddFloodPeer { tunnel, peer } => {
+        RepairStep::AddFloodPeer { tunnel, peer } => {
             link(observed, &tunnel, &|l| {
                 let _ = l.floods.insert(peer);
             });
         }
-        Step::RemoveFloodPeer { tunnel, peer } => {
+        RepairStep::RemoveFloodPeer { tunnel, peer } => {
             link(observed, &tunnel, &|l| {
                 let _ = l.floods.remove(&peer);
             });
         }
-        Step::FlushLearned { tunnel, peer } => {
+        RepairStep::FlushLearned { tunnel, peer } => {
             link(observed, &tunnel, &|l| {
                 let _ = l.learned.remove(&peer);
             });
         }
-        Step::SetSysctl { path, value } => {
+        RepairStep::SetSysctl { path, value } => {
             observed.sysctls.insert(path, value);
         }
-        Step::Wireguard(change) => apply_wireguard(observed, change),
+        RepairStep::Wireguard(change) => apply_wireguard(observed, change),
     }
 }
 
@@ -240,7 +240,7 @@ fn tunnel_is_created_once_the_engine_has_created_the_bridge() {
 #[test]
 fn deleted_bridge_is_recreated_and_its_ports_reattached() {
     let (desired, mut observed) = converged();
-    apply(&mut observed, Step::Delete { link: BRIDGE_1.to_owned() });
+    apply(&mut observed, RepairStep::Delete { link: BRIDGE_1.to_owned() });
     // If the engine no longer has the network, it removed the bridge itself.
     assert_eq!(repair(&desired, &observed), Vec::new());
     observed.missing_bridges.insert(BRIDGE_1.to_owned());
@@ -278,10 +278,10 @@ fn all_tunnels_that_require_checksums_are_deleted_before_the_first_is_replaced()
     let is_in_order = matches!(
         steps[..],
         [
-            Step::Delete { .. },
-            Step::Delete { .. },
-            Step::CreateTunnel { .. },
-            Step::CreateTunnel { .. }
+            RepairStep::Delete { .. },
+            RepairStep::Delete { .. },
+            RepairStep::CreateTunnel { .. },
+            RepairStep::CreateTunnel { .. }
         ]
     );
     assert!(is_in_order, "{steps:?}");
@@ -372,8 +372,8 @@ fn ipv6_is_switched_on_for_the_encrypting_devices_before_they_get_their_addresse
         observed.links.insert(device.to_owned(), Link::default());
         observed.sysctls.insert(path.clone(), "1".to_owned());
         let steps = repair(&desired, &observed);
-        assert_eq!(steps[0], Step::SetSysctl { path, value: "0".to_owned() });
-        assert!(steps.iter().any(|step| matches!(step, Step::Address { .. })), "{steps:?}");
+        assert_eq!(steps[0], RepairStep::SetSysctl { path, value: "0".to_owned() });
+        assert!(steps.iter().any(|step| matches!(step, RepairStep::Address { .. })), "{steps:?}");
     }
 }
 
@@ -491,7 +491,7 @@ proptest! {
         }
         for (name, gone) in names.iter().zip(deleted) {
             if gone {
-                apply(&mut observed, Step::Delete { link: name.clone() });
+                apply(&mut observed, RepairStep::Delete { link: name.clone() });
                 if name.starts_with(BRIDGE) {
                     observed.missing_bridges.insert(name.clone());
                 }

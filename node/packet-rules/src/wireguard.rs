@@ -17,7 +17,7 @@ use shoal_model::io::network::devices::WIREGUARD;
 use shoal_model::io::network::encryption::{self, OverlayTransport};
 
 use crate::desired::Host;
-use crate::repair::{Link, Step, ensure_address_and_up};
+use crate::repair::{Link, RepairStep, ensure_address_and_up};
 
 /// The key that identifies a WireGuard peer.
 pub type PublicKey = [u8; 32];
@@ -161,13 +161,13 @@ pub(crate) fn reconcile(
     device: &Device,
     link: Option<&Link>,
     observed: &ObservedDevice,
-    steps: &mut Vec<Step>,
+    steps: &mut Vec<RepairStep>,
 ) {
     let Some(link) = link else {
-        steps.push(Step::Wireguard(Change::Create { mtu: device.mtu }));
+        steps.push(RepairStep::Wireguard(Change::Create { mtu: device.mtu }));
         return;
     };
-    let mut change = |change| steps.push(Step::Wireguard(change));
+    let mut change = |change| steps.push(RepairStep::Wireguard(change));
     if observed.identity != Some(device.identity) {
         change(Change::SetIdentity { port: device.identity.port });
     }
@@ -185,7 +185,7 @@ pub(crate) fn reconcile(
         }
     }
     if link.mtu != device.mtu {
-        steps.push(Step::Mtu { link: WIREGUARD.to_owned(), mtu: device.mtu });
+        steps.push(RepairStep::Mtu { link: WIREGUARD.to_owned(), mtu: device.mtu });
     }
     ensure_address_and_up(WIREGUARD, link, device.address.into(), HOST_PREFIX, steps);
     let with_session = device
@@ -195,11 +195,11 @@ pub(crate) fn reconcile(
         .map(|(_, remote)| (remote.address, HOST_PREFIX));
     let routes: BTreeSet<(Ipv6Addr, u8)> = with_session.chain([CATCH_ALL_ROUTE]).collect();
     for (to, prefix) in observed.routes.difference(&routes) {
-        steps.push(Step::Wireguard(Change::RemoveRoute { to: *to, prefix: *prefix }));
+        steps.push(RepairStep::Wireguard(Change::RemoveRoute { to: *to, prefix: *prefix }));
     }
     // Routes cannot be added while the device is down.
     for (to, prefix) in routes.difference(&observed.routes).filter(|_| link.up) {
-        steps.push(Step::Wireguard(Change::AddRoute { to: *to, prefix: *prefix }));
+        steps.push(RepairStep::Wireguard(Change::AddRoute { to: *to, prefix: *prefix }));
     }
 }
 

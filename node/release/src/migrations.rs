@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::step::{Step, Work};
+use crate::step::{DeployStep, Work};
 
-/// Adds to [`Step::migrations`] each job and predeploy command whose service shares its image with the step's, unless that
+/// Adds to [`DeployStep::migrations`] each job and predeploy command whose service shares its image with the step's, unless that
 /// service already waits for the step. `shares_image` gets the name of the step, and that of the migrating service.
-pub fn wait_for_migrations(steps: &mut [Step], shares_image: impl Fn(&str, &str) -> bool) {
+pub fn wait_for_migrations(steps: &mut [DeployStep], shares_image: impl Fn(&str, &str) -> bool) {
     // Jobs come first, so that a service with a predeploy command waits for them.
     for work in [Work::Migration, Work::Predeploy] {
         let migrating = steps.iter().filter(|step| step.work == work);
@@ -27,7 +27,7 @@ pub fn wait_for_migrations(steps: &mut [Step], shares_image: impl Fn(&str, &str)
 }
 
 /// The service itself, and all that it waits for, directly or not.
-fn find_prerequisites(steps: &[Step], name: &str) -> BTreeSet<String> {
+fn find_prerequisites(steps: &[DeployStep], name: &str) -> BTreeSet<String> {
     let (mut found, mut waiting) = (BTreeSet::new(), vec![name]);
     while let Some(name) = waiting.pop() {
         if found.insert(name.to_owned())

@@ -15,9 +15,9 @@ use shoal_model::reason::{Reason, Wait};
 use shoal_model::slot::TaskState;
 
 use crate::convergence::CRASH_LOOP_LIMIT;
-use crate::step::{Change, Step, Work};
+use crate::step::{Change, DeployStep, Work};
 use crate::timeout::Timeout;
-use crate::verdict::{Failure, Verdict};
+use crate::verdict::{DeployFailure, Verdict};
 use crate::watch::{Health, Watch};
 
 /// The changes that store a spec.
@@ -69,7 +69,7 @@ enum Stage {
 
 #[derive(Clone, Debug)]
 struct Entry {
-    step: Step,
+    step: DeployStep,
     stage: Stage,
     /// The service when its spec was stored.
     before: Option<ServiceProgress>,
@@ -83,7 +83,7 @@ pub struct Rollout {
     options: Options,
     now: Instant,
     progress: BTreeMap<String, ServiceProgress>,
-    failure: Option<Failure>,
+    failure: Option<DeployFailure>,
     /// A rollback would hide it.
     failed_task: Option<TaskFailure>,
     failed_check: Option<String>,
@@ -120,12 +120,12 @@ impl Entry {
 impl Rollout {
     /// Each step follows its dependencies. `progress` has the stack's services before any change.
     pub fn new(
-        steps: Vec<Step>,
+        steps: Vec<DeployStep>,
         options: Options,
         now: Instant,
         progress: Vec<ServiceProgress>,
     ) -> Self {
-        let entry = |step: Step| {
+        let entry = |step: DeployStep| {
             let before = progress.iter().find(|service| service.name == step.name).cloned();
             let stage = match step.change {
                 Change::Keep => Stage::Forward(Watch::new(now, &step, before.clone())),
@@ -223,7 +223,7 @@ impl Rollout {
 
     /// While an old task serves, its host does not report the new one, so an empty detail also stands for a starting task.
     fn name_awaited_checks(&mut self) {
-        for Step { name, check, .. } in self.entries.iter().map(|entry| &entry.step) {
+        for DeployStep { name, check, .. } in self.entries.iter().map(|entry| &entry.step) {
             let (Some(progress), Some(check)) = (self.progress.get_mut(name), check) else {
                 continue;
             };
@@ -254,7 +254,7 @@ impl Rollout {
             let watch = entry.and_then(Entry::watch);
             self.failed_task = watch.and_then(Watch::failed_task);
             self.failed_check = watch.and_then(|watch| watch.check_output.clone());
-            self.failure = Some(Failure { service, reason, ..Failure::default() });
+            self.failure = Some(DeployFailure { service, reason, ..DeployFailure::default() });
         }
     }
 
@@ -353,7 +353,7 @@ impl Rollout {
     }
 
     fn is_due(&self, entry: &Entry) -> bool {
-        let Step { after, migrations, left_to_cluster, .. } = &entry.step;
+        let DeployStep { after, migrations, left_to_cluster, .. } = &entry.step;
         let is_in_the_way = |other: &Entry| {
             let (name, watch) = (&other.step.name, other.watch());
             let is_awaited = other.step.change != Change::Keep || other.step.migrates();
@@ -433,7 +433,7 @@ impl Rollout {
             let verdict = if is_unverified { Verdict::Unverified } else { Verdict::Succeeded };
             return self.all_work().then_some(verdict);
         };
-        let mut failure = Failure { no_return: self.no_return.clone(), ..failure.clone() };
+        let mut failure = DeployFailure { no_return: self.no_return.clone(), ..failure.clone() };
         for Entry { step, stage, .. } in &self.entries {
             let name = step.name.clone();
             match stage {
@@ -463,7 +463,7 @@ impl Rollout {
 
     /// After a failure, an update that is under way is seen to its end, and so is a migration. A new service may be waiting for the
     /// one that has failed. After an interruption, only a predeploy job is waited for, to cancel the update that would follow it.
-    fn waits_for(&self, step: &Step) -> bool {
+    fn waits_for(&self, step: &DeployStep) -> bool {
         let is_migrating = self.progress.get(&step.name).is_some_and(|one| one.is_migrating);
         if self.is_interrupted {
             let can_cancel = self.options.may_go_back && !step.has_data;

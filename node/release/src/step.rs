@@ -12,7 +12,7 @@ use crate::timeout::StartPeriod;
 use crate::watch::STABLE_TIME;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Step {
+pub struct DeployStep {
     pub name: String,
     pub change: Change,
     pub work: Work,
@@ -65,7 +65,7 @@ pub enum Work {
     Predeploy,
 }
 
-impl Step {
+impl DeployStep {
     /// Whether it has a job or a predeploy command that other services may be waiting for.
     pub(crate) fn migrates(&self) -> bool {
         matches!(self.work, Work::Migration | Work::Predeploy)

@@ -9,22 +9,30 @@ use shoal_model::slot::TemplateId;
 use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::{
-    Action, CRASH_LOOP_LIMIT, Change, Failure, Options, Rollout, STABLE_TIME, StartPeriod, Step,
-    Timeout, Verdict, Work, WriteError, wait_for_migrations,
+    Action, CRASH_LOOP_LIMIT, Change, DeployFailure, DeployStep, Options, Rollout, STABLE_TIME,
+    StartPeriod, Timeout, Verdict, Work, WriteError, wait_for_migrations,
 };
 
 mod completion;
 
 const TIMEOUT: Millis = Millis::from_secs(600);
 
-fn step(name: &str, change: Change, work: Work, after: &[&str]) -> Step {
+fn step(name: &str, change: Change, work: Work, after: &[&str]) -> DeployStep {
     let after = after.iter().map(|name| (*name).to_owned()).collect();
     let has_data = work == Work::OpensData;
     let starts_tasks = matches!(change, Change::Create | Change::Update);
-    Step { name: name.to_owned(), change, work, starts_tasks, has_data, after, ..Step::default() }
+    DeployStep {
+        name: name.to_owned(),
+        change,
+        work,
+        starts_tasks,
+        has_data,
+        after,
+        ..DeployStep::default()
+    }
 }
 
-fn stateless(name: &str, after: &[&str]) -> Step {
+fn stateless(name: &str, after: &[&str]) -> DeployStep {
     step(name, Change::Update, Work::None, after)
 }
 
@@ -37,21 +45,21 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(steps: Vec<Step>) -> Self {
+    fn new(steps: Vec<DeployStep>) -> Self {
         Self::with(steps, |_| {})
     }
 
-    fn with(steps: Vec<Step>, edit: impl Fn(&mut ServiceProgress)) -> Self {
+    fn with(steps: Vec<DeployStep>, edit: impl Fn(&mut ServiceProgress)) -> Self {
         Self::with_timeout(steps, Timeout::WithoutProgress(TIMEOUT), edit)
     }
 
     fn with_timeout(
-        steps: Vec<Step>,
+        steps: Vec<DeployStep>,
         timeout: Timeout,
         edit: impl Fn(&mut ServiceProgress),
     ) -> Self {
         let mut services = BTreeMap::new();
-        for Step { name, .. } in steps.iter().filter(|step| step.change != Change::Create) {
+        for DeployStep { name, .. } in steps.iter().filter(|step| step.change != Change::Create) {
             let (name, state) = (name.clone(), ProgressState::Ready);
             let mut service =
                 ServiceProgress { name, state, desired: 1, ready: 1, ..Default::default() };
@@ -111,7 +119,7 @@ impl Cluster {
         self.pass(Millis(100))
     }
 
-    fn failure(&mut self) -> Failure {
+    fn failure(&mut self) -> DeployFailure {
         assert_eq!(self.pass(Millis(100)), "");
         match self.rollout.verdict() {
             Some(Verdict::Failed(failure)) => failure,
@@ -139,7 +147,7 @@ fn independent_services_roll_out_together_and_others_after_their_dependencies() 
 
 #[test]
 fn a_failure_takes_the_updated_stateless_services_back() {
-    let labelled = Step { has_data: true, ..stateless("db", &[]) };
+    let labelled = DeployStep { has_data: true, ..stateless("db", &[]) };
     let steps = vec![
         labelled,
         stateless("api", &[]),
@@ -289,7 +297,8 @@ fn a_service_that_was_broken_before_fails_the_release_but_keeps_its_changes() {
 
 #[test]
 fn an_unchanged_service_that_holds_up_a_migration_fails_the_rollout() {
-    let worker = Step { migrations: ["web".to_owned()].into(), ..stateless("worker", &["db"]) };
+    let worker =
+        DeployStep { migrations: ["web".to_owned()].into(), ..stateless("worker", &["db"]) };
     let mut cluster = Cluster::new(vec![
         step("db", Change::Keep, Work::None, &[]),
         step("web", Change::Create, Work::Predeploy, &["db"]),
@@ -302,7 +311,7 @@ fn an_unchanged_service_that_holds_up_a_migration_fails_the_rollout() {
 
 #[test]
 fn an_unchecked_task_must_stay_up_and_a_crash_loop_fails() {
-    let new = Step { watch: STABLE_TIME, ..step("worker", Change::Create, Work::None, &[]) };
+    let new = DeployStep { watch: STABLE_TIME, ..step("worker", Change::Create, Work::None, &[]) };
     let mut cluster = Cluster::new(vec![new.clone()]);
     cluster.pass(Millis(0));
     cluster.then("worker", ProgressState::Ready);
@@ -328,7 +337,7 @@ fn an_unchecked_task_must_stay_up_and_a_crash_loop_fails() {
 fn only_a_task_without_a_check_is_watched_after_it_is_ready() {
     let watch = |container, update| {
         let spec = json!({"Name": "a", "TaskTemplate": {"ContainerSpec": container}, "UpdateConfig": update});
-        Step::new(&SubmittedSpec::of(&spec), Change::Update, true, false).watch
+        DeployStep::new(&SubmittedSpec::of(&spec), Change::Update, true, false).watch
     };
     let checked = json!({"Healthcheck": {"Test": ["CMD", "true"]}});
     assert_eq!(watch(json!({}), json!({})), STABLE_TIME);
@@ -345,9 +354,9 @@ fn spec_with(container: serde_json::Value) -> SubmittedSpec {
     SubmittedSpec::of(&json!({"Name": "db", "TaskTemplate": {"ContainerSpec": container}}))
 }
 
-fn checked_every(seconds: u64) -> Step {
+fn checked_every(seconds: u64) -> DeployStep {
     let check = json!({"Test": ["CMD", "true"], "Interval": seconds * 1_000_000_000});
-    Step::new(&spec_with(json!({"Healthcheck": check})), Change::Create, true, false)
+    DeployStep::new(&spec_with(json!({"Healthcheck": check})), Change::Create, true, false)
 }
 
 #[test]
@@ -375,7 +384,7 @@ fn an_early_pass_counts_only_from_the_time_of_the_engines_first_check() {
 fn the_age_is_required_only_of_a_new_service_and_follows_the_engines_intervals() {
     let min_age = |start_period: u64, change| {
         let check = json!({"Test": ["CMD", "true"], "StartInterval": 1_000_000_000, "StartPeriod": start_period});
-        Step::new(&spec_with(json!({"Healthcheck": check})), change, true, false).min_age
+        DeployStep::new(&spec_with(json!({"Healthcheck": check})), change, true, false).min_age
     };
     assert_eq!(min_age(0, Change::Create), STABLE_TIME);
     assert_eq!(min_age(60_000_000_000, Change::Create), Millis::from_secs(1));
@@ -383,9 +392,14 @@ fn the_age_is_required_only_of_a_new_service_and_follows_the_engines_intervals()
 }
 
 /// A database whose crash recovery may take an hour.
-fn slow_starter(change: Change) -> Step {
+fn slow_starter(change: Change) -> DeployStep {
     let check = json!({"Test": ["CMD", "true"], "StartPeriod": 3_600_000_000_000_u64});
-    Step::new(&spec_with(json!({"Healthcheck": check})), change, change != Change::Keep, false)
+    DeployStep::new(
+        &spec_with(json!({"Healthcheck": check})),
+        change,
+        change != Change::Keep,
+        false,
+    )
 }
 
 #[test]
@@ -473,7 +487,7 @@ fn a_renamed_service_is_removed_only_when_its_successor_can_start() {
         let mut cluster = Cluster::new(vec![
             step("migrate", Change::Create, Work::Migration, &[]),
             step("app", Change::Create, Work::None, &["migrate"]),
-            Step { successors, ..step("web", Change::RemoveFirst, Work::None, &[]) },
+            DeployStep { successors, ..step("web", Change::RemoveFirst, Work::None, &[]) },
         ]);
         assert_eq!(cluster.pass(Millis(0)), "submit migrate");
         cluster

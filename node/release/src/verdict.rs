@@ -7,11 +7,11 @@ pub enum Verdict {
     Succeeded,
     /// The specs are stored, but nobody has seen them reach all replicas.
     Unverified,
-    Failed(Failure),
+    Failed(DeployFailure),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Failure {
+pub struct DeployFailure {
     /// The first service that has failed. `None` after an interruption.
     pub service: Option<String>,
     pub reason: String,
@@ -38,7 +38,7 @@ impl Verdict {
     }
 }
 
-impl Failure {
+impl DeployFailure {
     pub fn summary(&self) -> String {
         match &self.service {
             Some(service) => format!("{service}: {}", self.reason),

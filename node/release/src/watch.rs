@@ -8,7 +8,7 @@ use shoal_model::reason::decode;
 use shoal_model::slot::TemplateId;
 
 use crate::convergence::Convergence;
-use crate::step::{Change, Step};
+use crate::step::{Change, DeployStep};
 use crate::timeout::{StallTimer, StartPeriod, Timeout};
 
 /// How long a task without a check must keep running.
@@ -58,7 +58,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    pub(crate) fn new(now: Instant, step: &Step, before: Option<ServiceProgress>) -> Self {
+    pub(crate) fn new(now: Instant, step: &DeployStep, before: Option<ServiceProgress>) -> Self {
         let earlier_failure = match &before {
             Some(before) if step.change != Change::Keep => before.last_failure.clone(),
             _ => None,

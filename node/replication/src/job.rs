@@ -51,7 +51,7 @@ pub enum Job {
     /// `bases` that a volume equals. The volumes whose indexes are in `cached` may use their caches, which gives [`Outcome::UsesCache`].
     SendInventory { stream: StreamId, bases: Vec<u64>, cached: Vec<usize> },
     /// Apply the difference that follows on the stream: atomically as the round at `position`, or else as a fill. With `reserve`,
-    /// fail with [`Failure::NoSpace`] before the disk is completely full. A round may give [`Outcome::Scrubbed`].
+    /// fail with [`JobFailure::NoSpace`] before the disk is completely full. A round may give [`Outcome::Scrubbed`].
     Apply { stream: StreamId, position: Option<Position>, reserve: bool },
     /// Apply a first round to data that a former writer has left, after keeping what it overwrites as conflict copies. A volume
     /// below [`MIN_PARTIAL_BYTES`](crate::MIN_PARTIAL_BYTES) is kept as a whole. A failure before the commit changes no volume.
@@ -63,7 +63,7 @@ pub enum Job {
     Open { stream: StreamId, to: NodeId, request: Request },
     /// Wait for the next response: [`Outcome::Response`].
     Receive { stream: StreamId, timeout: Millis },
-    /// Send a request and wait for a single response: [`Outcome::Response`], or [`Failure::Timeout`].
+    /// Send a request and wait for a single response: [`Outcome::Response`], or [`JobFailure::Timeout`].
     Ask { to: NodeId, request: Request, timeout: Millis },
     /// Send a request that has no response.
     Notify { to: NodeId, request: Request },
@@ -147,7 +147,7 @@ impl Job {
     }
 }
 
-pub type JobResult = Result<Outcome, Failure>;
+pub type JobResult = Result<Outcome, JobFailure>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -173,7 +173,7 @@ pub enum Outcome {
     Scrubbed {
         ago: Millis,
     },
-    Snapshot(Snapshot),
+    Snapshot(SnapshotOutcome),
     /// Pairs of a volume and its conflict copy.
     Conflicts(Vec<(String, String)>),
     /// An operator has dismissed the reported conflict copy.
@@ -187,7 +187,7 @@ impl From<&Reply> for Outcome {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Snapshot {
+pub enum SnapshotOutcome {
     /// A difference is kept. Containers were frozen for this long.
     Taken {
         frozen: Millis,
@@ -211,7 +211,7 @@ pub enum Snapshot {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum JobFailure {
     #[error("this host's disk has no space for a copy")]
     NoSpace,
     /// Unlike [`Self::NoSpace`], this would be the same on any other host.
@@ -227,13 +227,13 @@ pub enum Failure {
     Other(String),
 }
 
-impl From<String> for Failure {
+impl From<String> for JobFailure {
     fn from(reason: String) -> Self {
         Self::Other(reason)
     }
 }
 
-impl From<&str> for Failure {
+impl From<&str> for JobFailure {
     fn from(reason: &str) -> Self {
         Self::Other(reason.to_owned())
     }

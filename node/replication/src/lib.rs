@@ -60,7 +60,9 @@ use self::pacing::{COMPARISON_SPACING, ROUND_SPACING};
 
 pub use self::bundle::Status;
 pub use self::disk::{Inspection, VolumeState};
-pub use self::job::{Action, Failure, Job, JobId, JobResult, Outcome, Snapshot, StreamId};
+pub use self::job::{
+    Action, Job, JobFailure, JobId, JobResult, Outcome, SnapshotOutcome, StreamId,
+};
 pub use self::message::{DatedRound, Request, Response, TAG};
 pub use self::pacing::{ROUND_INTERVAL, max_loss_of_cheap_rounds};
 pub use self::reuse::MIN_PARTIAL_BYTES;

@@ -14,7 +14,7 @@ use shoal_model::io::volumes::{
 use super::bundle::Bundle;
 use super::disk::{Ticket, VolumeState};
 use super::election::Responses;
-use super::job::{Failure, Job, JobResult, Outcome};
+use super::job::{Job, JobFailure, JobResult, Outcome};
 use super::{Context, Owner, QUICK_RETRY, RETRY};
 
 /// The shortest poll timeout for a live host. A response needs an inspection, which takes much longer on a slow host, so each poll
@@ -25,7 +25,7 @@ const FETCH_INTERVAL: Millis = Millis(1_000);
 
 /// The steps of a promotion, in their order. An election that cannot start the task, and a failed step, lead back to `Waiting`.
 #[derive(Debug)]
-enum Step {
+enum PromotionStep {
     Waiting {
         until: Instant,
     },
@@ -71,7 +71,7 @@ pub(super) struct Promotion {
     polled_at: Instant,
     /// The hosts whose request has timed out, and that have not responded since. A later failure proves nothing about their data.
     slow: BTreeSet<NodeId>,
-    step: Step,
+    step: PromotionStep,
     /// The host that data is fetched from.
     pub(super) source: Option<NodeId>,
     /// The operator's data is in place, with this origin.
@@ -87,14 +87,17 @@ impl Promotion {
 
     /// Discards an election in progress, whose inputs have changed.
     pub(super) fn retry_now(&mut self, at: Instant) {
-        if matches!(self.step, Step::Waiting { .. } | Step::Electing { .. }) {
-            self.step = Step::Waiting { until: at };
+        if matches!(self.step, PromotionStep::Waiting { .. } | PromotionStep::Electing { .. }) {
+            self.step = PromotionStep::Waiting { until: at };
         }
     }
 
     /// Whether the data has been chosen, and the volumes are or may be marked as written in the new term.
     fn is_committing(&self) -> bool {
-        matches!(self.step, Step::Marking { .. } | Step::Reporting | Step::Done { .. })
+        matches!(
+            self.step,
+            PromotionStep::Marking { .. } | PromotionStep::Reporting | PromotionStep::Done { .. }
+        )
     }
 }
 
@@ -126,7 +129,7 @@ impl Bundle {
         let restored =
             self.promotion.as_ref().filter(|old| same_takeover(old)).and_then(|old| old.restored);
         let at = context.now.at;
-        let (number, step) = (context.next_id(), Step::Waiting { until: at });
+        let (number, step) = (context.next_id(), PromotionStep::Waiting { until: at });
         self.promotion = Some(Promotion {
             number,
             request,
@@ -145,7 +148,7 @@ impl Bundle {
     pub(super) fn advance_promotion(&mut self, context: &mut Context) {
         let Some(VolumeRole::Promoting(params)) = self.role().cloned() else { return };
         let Some(mut promotion) = self.promotion.take() else { return };
-        if matches!(promotion.step, Step::Waiting { until } | Step::Done { retry_at: Some(until) } if context.is_due(until))
+        if matches!(promotion.step, PromotionStep::Waiting { until } | PromotionStep::Done { retry_at: Some(until) } if context.is_due(until))
         {
             if promotion.source.is_some()
                 && self.standby.is_connected()
@@ -154,10 +157,10 @@ impl Bundle {
                 // The stream wakes the promotion when the final round is here.
                 self.wait(&mut promotion, None, FETCH_INTERVAL, context);
             } else {
-                promotion.step = Step::Electing { ticket: self.disk.ticket(), poll: None };
+                promotion.step = PromotionStep::Electing { ticket: self.disk.ticket(), poll: None };
             }
         }
-        if let Step::Electing { ticket, .. } = promotion.step {
+        if let PromotionStep::Electing { ticket, .. } = promotion.step {
             match self.disk.inspection(ticket) {
                 Some(inspection) => self.elect(&mut promotion, &params, &inspection, context),
                 None if self.disk.error.is_some() => {
@@ -166,7 +169,8 @@ impl Bundle {
                 None => {}
             }
         }
-        if let Step::Marking { create, started: started @ false, .. } = &mut promotion.step {
+        if let PromotionStep::Marking { create, started: started @ false, .. } = &mut promotion.step
+        {
             let create = create.then(|| params.labels.clone());
             let accept_damage = params.takeover == Some(Takeover::Local);
             let job = Job::MarkWritten { epoch: params.epoch, create, accept_damage };
@@ -194,7 +198,7 @@ impl Bundle {
                 format!("waiting for the last changes from the host that wrote volume {volume}")
             }
         });
-        promotion.step = Step::Waiting { until: context.now.at + pause };
+        promotion.step = PromotionStep::Waiting { until: context.now.at + pause };
         context.wake_at(context.now.at + pause);
         if promotion.reason.as_ref() != Some(&reason) {
             promotion.reason = Some(reason.clone());
@@ -206,9 +210,9 @@ impl Bundle {
     /// Stores a member's description of its data, unless it belongs to an earlier poll than the current one.
     pub(super) fn finish_poll_request(&mut self, number: u64, member: NodeId, result: JobResult) {
         let Some(Promotion { step, slow, .. }) = &mut self.promotion else { return };
-        let Step::Electing { poll: Some(poll), .. } = step else { return };
+        let PromotionStep::Electing { poll: Some(poll), .. } = step else { return };
         if poll.number == number && poll.pending.remove(&member) {
-            if result == Err(Failure::Timeout) {
+            if result == Err(JobFailure::Timeout) {
                 slow.insert(member);
             } else if result.is_ok() {
                 slow.remove(&member);
@@ -221,14 +225,14 @@ impl Bundle {
     pub(super) fn finish_restoring(&mut self, result: JobResult, context: &mut Context) {
         let volume = self.name();
         let Some(promotion) = &mut self.promotion else { return };
-        let Step::Restoring(origin) = promotion.step else { return };
+        let PromotionStep::Restoring(origin) = promotion.step else { return };
         match result {
             Ok(_) => {
                 promotion.restored = Some(origin);
-                promotion.step = Step::Marking { origin, create: true, started: false };
+                promotion.step = PromotionStep::Marking { origin, create: true, started: false };
             }
             Err(failure) => {
-                promotion.step = Step::Done { retry_at: None };
+                promotion.step = PromotionStep::Done { retry_at: None };
                 let report = VolumeReport::RestoreFailed { volume, reason: failure.to_string() };
                 context.start(
                     &self.volumes,
@@ -247,15 +251,17 @@ impl Bundle {
         else {
             return;
         };
-        let Step::Marking { mut origin, started: true, .. } = promotion.step else { return };
+        let PromotionStep::Marking { mut origin, started: true, .. } = promotion.step else {
+            return;
+        };
         if !succeeded {
-            promotion.step = Step::Waiting { until: context.now.at + QUICK_RETRY };
+            promotion.step = PromotionStep::Waiting { until: context.now.at + QUICK_RETRY };
             return;
         }
         let (at, task) = (context.now.at, promotion.request.task);
         // The loss was estimated as of the poll, and the previous writer may have continued since.
         origin.lost = origin.lost.map(|loss| loss.extended_by(at.since(promotion.polled_at)));
-        (promotion.step, promotion.reason) = (Step::Reporting, None);
+        (promotion.step, promotion.reason) = (PromotionStep::Reporting, None);
         let report = VolumeReport::Ready { volumes, epoch, task, after, origin, at };
         self.is_reporting = true;
         context.start(&self.volumes, Owner::Promotion(promotion.number), Job::Report(report));
@@ -267,8 +273,8 @@ impl Bundle {
             self.promotion.as_mut().filter(|promotion| promotion.number == number)
         {
             promotion.step = match accepted {
-                true => Step::Done { retry_at: Some(context.now.at + POLL_TIMEOUT) },
-                false => Step::Waiting { until: context.now.at + FETCH_INTERVAL },
+                true => PromotionStep::Done { retry_at: Some(context.now.at + POLL_TIMEOUT) },
+                false => PromotionStep::Waiting { until: context.now.at + FETCH_INTERVAL },
             };
         }
     }

@@ -19,7 +19,7 @@ use shoal_model::io::volumes::Position;
 use self::heartbeat::{Haste, Heartbeat};
 use super::bundle::Bundle;
 use super::disk::Ticket;
-use super::job::{Failure, Job, JobResult, Outcome, StreamId};
+use super::job::{Job, JobFailure, JobResult, Outcome, StreamId};
 use super::message::{DatedRound, Response, UNKNOWN_TIME};
 use super::pacing::Pacing;
 use super::primary::Offer;
@@ -146,7 +146,7 @@ struct Attempt {
 ///                               +----- NeedsBulk <-----+
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum SenderStep {
     /// Waits for an inspection that shows whether there is anything to offer.
     Accepted(Ticket),
     /// Waits until a round is due.
@@ -178,7 +178,7 @@ pub(super) struct Sender {
     /// Set if some volumes are scanned although others have snapshots: when the stream has to start again, which compares the former.
     /// The member does not do that, because it relies on the scrub of a stream that has resumed from snapshots.
     mixed_until: Option<Instant>,
-    step: Step,
+    step: SenderStep,
     /// The job of the step, until a heartbeat in flight has been sent.
     queued: Option<Job>,
     delivery: Delivery,
@@ -217,7 +217,7 @@ impl Sender {
             protocol: if clock_ms.is_some() { Protocol::Dated } else { Protocol::Undated },
             source: Source::Files,
             mixed_until: None,
-            step: Step::Accepted(ticket),
+            step: SenderStep::Accepted(ticket),
             queued: None,
             delivery: if has_valid_copy { Delivery::EarlierCopy } else { Delivery::NoCopy },
             heartbeat: Heartbeat::DueAt(at + HEARTBEAT),
@@ -244,12 +244,12 @@ impl Sender {
 
     /// Whether an idle stream with both methods has reached its end.
     fn is_comparison_due(&self, context: &mut Context) -> bool {
-        self.step == Step::Idle
+        self.step == SenderStep::Idle
             && matches!(self.delivery, Delivery::Confirmed(_))
             && self.mixed_until.is_some_and(|until| context.is_due(until))
     }
 
-    fn begin(&mut self, step: Step, job: Job) {
+    fn begin(&mut self, step: SenderStep, job: Job) {
         self.step = step;
         self.queued = Some(job);
     }
@@ -257,12 +257,12 @@ impl Sender {
     /// Sends the bulk of the changes without a freeze, or leaves them to the next round.
     fn send_bulk(&mut self, stream: StreamId, passes: u32) {
         self.pacing.note_catch_up();
-        let step = Step::SendingBulk { passes };
+        let step = SenderStep::SendingBulk { passes };
         match (self.delivery, self.scans(), self.protocol) {
             (Delivery::NoCopy, ..) => self.begin(step, Job::Fill { stream }),
             (_, true, Protocol::Dated) => self.begin(step, Job::CatchUp { stream }),
             // Rounds from snapshots need no catch-up, and an older member would overwrite its valid copy with one.
-            _ => self.step = Step::Idle,
+            _ => self.step = SenderStep::Idle,
         }
     }
 
@@ -289,10 +289,10 @@ impl Sender {
             }
             _ => return,
         };
-        if self.step == Step::NeedsBulk {
+        if self.step == SenderStep::NeedsBulk {
             self.send_bulk(stream, 1);
         }
-        if self.step == Step::Idle && context.is_due(self.retry_at) {
+        if self.step == SenderStep::Idle && context.is_due(self.retry_at) {
             let max_freeze = self.pacing.limit(bundle.policy().max_freeze());
             let since = self.clock.advance_to(context.now.at);
             let is_awaited = std::mem::take(&mut self.is_awaited);
@@ -301,7 +301,7 @@ impl Sender {
             let max_age =
                 if force || is_awaited { Millis::ZERO } else { self.pacing.interval(min_interval) };
             self.begin(
-                Step::Snapshotting(Attempt { since, final_position, max_freeze, is_awaited }),
+                SenderStep::Snapshotting(Attempt { since, final_position, max_freeze, is_awaited }),
                 Job::Snapshot { stream, force, fingerprints, max_freeze, max_age },
             );
         }
@@ -337,7 +337,7 @@ impl Sender {
             Protocol::Undated => Response::Round { position, last },
             Protocol::Dated => Response::DatedRound(self.add_date(round)),
         };
-        self.begin(Step::Sending, Job::SendRound { stream, header });
+        self.begin(SenderStep::Sending, Job::SendRound { stream, header });
     }
 
     /// Dates the latest round on the member's clock.
@@ -443,8 +443,8 @@ impl Bundle {
             sender.max_date_ms.min(sender.compared.remote_ms)
         };
         let can_begin_step = match sender.step {
-            Step::Accepted(ticket) => self.disk.has_inspected_or_failed(ticket),
-            Step::Idle | Step::NeedsBulk => true,
+            SenderStep::Accepted(ticket) => self.disk.has_inspected_or_failed(ticket),
+            SenderStep::Idle | SenderStep::NeedsBulk => true,
             _ => false,
         };
         // The frames of a heartbeat and of another job must not be interleaved on the connection.
@@ -461,7 +461,7 @@ impl Bundle {
                 return Err(format!("{UNREADABLE}: {reason}"));
             }
             Some(Offer::Refused(reason)) => return Err(reason.clone()),
-            Some(offer) if matches!(sender.step, Step::Accepted(_)) => {
+            Some(offer) if matches!(sender.step, SenderStep::Accepted(_)) => {
                 self.begin_comparison(stream, sender, offer);
             }
             Some(offer) => sender.begin_round(stream, offer, self, context),
@@ -481,7 +481,7 @@ impl Bundle {
         let verify = *offer == Offer::Live && self.primary.awaits_verification(sender.member);
         let (from, keep_allocation) = (sender.member, sender.protocol == Protocol::Dated);
         sender.begin(
-            Step::Comparing { verify },
+            SenderStep::Comparing { verify },
             Job::FetchInventory { stream, from, keep_allocation, verify },
         );
     }
@@ -501,18 +501,18 @@ impl Bundle {
         if sender.delivery.latest_round().is_none() {
             self.primary.followers.note_contact(sender.member, context.now.at);
         }
-        match (std::mem::replace(&mut sender.step, Step::Idle), result) {
-            (Step::Snapshotting(_), Err(failure)) => {
+        match (std::mem::replace(&mut sender.step, SenderStep::Idle), result) {
+            (SenderStep::Snapshotting(_), Err(failure)) => {
                 self.primary.read_problem = Some(format!("no changes are sent: {failure}"));
                 return match failure {
-                    Failure::Other(reason) => {
+                    JobFailure::Other(reason) => {
                         context.refuse(stream, &format!("{UNREADABLE}: {reason}"))
                     }
                     _ => context.refuse(stream, &failure.to_string()),
                 };
             }
             (_, Err(failure)) => return context.refuse(stream, &failure.to_string()),
-            (Step::Comparing { verify }, Ok(outcome)) => {
+            (SenderStep::Comparing { verify }, Ok(outcome)) => {
                 if matches!(outcome, Outcome::UsesCache | Outcome::UsesBothMethods) {
                     self.begin_reread(stream, &mut sender, context);
                 }
@@ -532,16 +532,18 @@ impl Bundle {
                 sender.send_bulk(stream, 1);
             }
             // Much may have been written during a long pass, so another one follows before the containers are frozen.
-            (Step::SendingBulk { passes }, Ok(Outcome::Filled { bytes }))
+            (SenderStep::SendingBulk { passes }, Ok(Outcome::Filled { bytes }))
                 if bytes >= SMALL_DIFFERENCE && passes < MAX_PASSES =>
             {
                 sender.send_bulk(stream, passes + 1);
             }
-            (Step::Sending, Ok(Outcome::Filled { bytes })) => sender.pacing.note_sent(bytes, 0),
-            (Step::Sending, Ok(Outcome::SentMixedRound { scanned, from_snapshots })) => {
+            (SenderStep::Sending, Ok(Outcome::Filled { bytes })) => {
+                sender.pacing.note_sent(bytes, 0)
+            }
+            (SenderStep::Sending, Ok(Outcome::SentMixedRound { scanned, from_snapshots })) => {
                 sender.pacing.note_sent(scanned, from_snapshots);
             }
-            (Step::Snapshotting(attempt), Ok(Outcome::Snapshot(snapshot))) => {
+            (SenderStep::Snapshotting(attempt), Ok(Outcome::Snapshot(snapshot))) => {
                 if let Err(reason) =
                     self.finish_snapshot(stream, &mut sender, attempt, snapshot, context)
                 {

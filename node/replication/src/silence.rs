@@ -12,7 +12,7 @@ use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::VolumeRole;
 
 use super::bundle::Bundle;
-use super::job::{Failure, Job, JobResult};
+use super::job::{Job, JobFailure, JobResult};
 use super::message::Request;
 use super::{Context, Owner};
 
@@ -84,7 +84,7 @@ impl Bundle {
         else {
             return;
         };
-        if matches!(result, Err(Failure::Timeout)) {
+        if matches!(result, Err(JobFailure::Timeout)) {
             let is_recent = request.is_recent(context.now.at);
             let timeouts = if is_recent { request.earlier_timeouts.saturating_add(1) } else { 0 };
             self.ask_suspect(host, timeouts, context);

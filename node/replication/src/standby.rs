@@ -16,7 +16,7 @@ use shoal_model::spec::volume_size::SIZE;
 use super::bundle::Bundle;
 use super::disk::{Inspection, Ticket};
 use super::freshness::Freshness;
-use super::job::{Failure, Job, StreamId};
+use super::job::{Job, JobFailure, StreamId};
 use super::message::{DatedRound, Request, take_scanned};
 use super::primary::EXTERNAL;
 use super::reuse::Reuse;
@@ -44,7 +44,7 @@ const BEHIND: &str =
     "the copy has lost its latest rounds on this host, and is receiving them again";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum StandbyStep {
     Opening,
     Receiving,
     /// Data has been announced, and waits for the disk.
@@ -88,7 +88,7 @@ struct Link {
     stream: StreamId,
     /// The stream was opened as to a member before protocol 17.
     is_to_older: bool,
-    step: Step,
+    step: StandbyStep,
     /// The epoch and round of the local copy. `None` if there is no valid copy to build on.
     position: Option<Position>,
     /// The stream builds on a former writer's data, and its first round has not been applied yet. See [`super::reuse`].
@@ -117,7 +117,7 @@ impl Link {
         Self {
             stream,
             is_to_older,
-            step: Step::Opening,
+            step: StandbyStep::Opening,
             position,
             reuses_data: false,
             complete: false,
@@ -153,7 +153,7 @@ impl Link {
         let is_scrubbed = self.is_resumed || self.scrubbed_at.is_some();
         let Some(since) = self.verified_at else { return false };
         let interval = COMPARISON_INTERVAL.max(since.since(self.opened_at) * COMPARISON_SHARE);
-        !is_scrubbed && self.step == Step::Receiving && at >= since + interval
+        !is_scrubbed && self.step == StandbyStep::Receiving && at >= since + interval
     }
 
     /// Whether the stream has skipped the initial comparison, and no scrub (a comparison of all content in the
@@ -428,7 +428,7 @@ impl Bundle {
         } else {
             format!(
                 "{}: {free_mb} MB are free, and a standby copy must not fill the disk",
-                Failure::NoSpace
+                JobFailure::NoSpace
             )
         });
         // A valid copy needs little space to catch up.
@@ -522,7 +522,7 @@ impl Bundle {
     pub(super) fn fail_inventory(
         &mut self,
         stream: StreamId,
-        failure: &Failure,
+        failure: &JobFailure,
         context: &mut Context,
     ) {
         context.close(stream);
@@ -536,7 +536,7 @@ impl Bundle {
         // A host that is about to write the volume may use all available space.
         let reserve = self.promotion.is_none();
         let Some(link) = &mut self.standby.link else { return };
-        let Step::Announced(transfer) = link.step else { return };
+        let StandbyStep::Announced(transfer) = link.step else { return };
         let stream = link.stream;
         let job = match transfer {
             Transfer::Fill => Job::Apply { stream, position: None, reserve },
@@ -549,7 +549,7 @@ impl Bundle {
             }
         };
         if self.disk.start(&self.volumes, job, context) {
-            link.step = Step::Applying(transfer);
+            link.step = StandbyStep::Applying(transfer);
         }
     }
 }

@@ -337,7 +337,7 @@ fn a_copy_is_given_up_for_a_full_disk_but_not_for_a_full_image() {
         let jobs = host.finish(&applying, Err(failure));
         matches!(jobs[..], [(_, Job::Notify { request: Request::NoSpace { .. }, .. })])
     };
-    assert_eq!([Failure::NoSpace, Failure::ImageFull].map(is_given_up), [true, false]);
+    assert_eq!([JobFailure::NoSpace, JobFailure::ImageFull].map(is_given_up), [true, false]);
 }
 
 #[test]

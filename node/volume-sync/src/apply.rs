@@ -21,7 +21,7 @@ use crate::footprint::{Footprint, Watch};
 use crate::metadata::FileMeta;
 use crate::received::StepReader;
 use crate::spool::Spool;
-use crate::steps::{FileSource, RelPath, Step};
+use crate::steps::{FileSource, RelPath, StreamStep};
 use crate::tree::{Tree, is_gone};
 
 /// Directory that holds the files moved by a difference, named by number.
@@ -136,7 +136,7 @@ impl<'a> Applier<'a> {
                 footprint.record(&step);
             }
             match &step {
-                Step::Stash { number, name } if unjournaled.is_some() => {
+                StreamStep::Stash { number, name } if unjournaled.is_some() => {
                     self.stash.add(&self.tree, *number, name)?;
                 }
                 _ => self.apply_step(&step, &received.bytes)?,
@@ -156,29 +156,34 @@ impl<'a> Applier<'a> {
         })
     }
 
-    fn apply_step(&mut self, step: &Step, bytes: &[u8]) -> Result<(), Error> {
+    fn apply_step(&mut self, step: &StreamStep, bytes: &[u8]) -> Result<(), Error> {
         let (action, name) = match step {
-            Step::Data { .. } | Step::Hole { .. } | Step::Spooled { .. } | Step::Allocate => {
+            StreamStep::Data { .. }
+            | StreamStep::Hole { .. }
+            | StreamStep::Spooled { .. }
+            | StreamStep::Allocate => {
                 let Some(open) = &self.open else { return Ok(()) };
                 let written = match *step {
-                    Step::Hole { at, len } => clear_range(&open.file, at, len),
-                    Step::Data { at, .. } => open.file.write_all_at(bytes, at),
-                    Step::Spooled { file, at, len } => self
+                    StreamStep::Hole { at, len } => clear_range(&open.file, at, len),
+                    StreamStep::Data { at, .. } => open.file.write_all_at(bytes, at),
+                    StreamStep::Spooled { file, at, len } => self
                         .spool
                         .read(file, at, len)
                         .and_then(|bytes| open.file.write_all_at(&bytes, at)),
-                    Step::Allocate => allocate(&open.file),
+                    StreamStep::Allocate => allocate(&open.file),
                     _ => Ok(()),
                 };
                 return written.map_err(Error::file("write", &self.tree.full_path(&open.name)));
             }
-            Step::Begin { .. } | Step::Stash { .. } | Step::Trailer(_) => return Ok(()),
-            Step::Remove { name } => ("remove", name),
-            Step::Directory { name } | Step::Finish { name, .. } => ("create", name),
-            Step::File { name, .. } => ("write", name),
-            Step::Link { name, .. } | Step::Symlink { name, .. } | Step::Pipe { name, .. } => {
-                ("create", name)
+            StreamStep::Begin { .. } | StreamStep::Stash { .. } | StreamStep::Trailer(_) => {
+                return Ok(());
             }
+            StreamStep::Remove { name } => ("remove", name),
+            StreamStep::Directory { name } | StreamStep::Finish { name, .. } => ("create", name),
+            StreamStep::File { name, .. } => ("write", name),
+            StreamStep::Link { name, .. }
+            | StreamStep::Symlink { name, .. }
+            | StreamStep::Pipe { name, .. } => ("create", name),
         };
         self.finish_file()?;
         self.make(step).map_err(Error::file(action, &self.tree.full_path(name)))
@@ -191,12 +196,12 @@ impl<'a> Applier<'a> {
         put.map_err(Error::file("write", &self.tree.full_path(&open.name)))
     }
 
-    fn make(&mut self, step: &Step) -> io::Result<()> {
+    fn make(&mut self, step: &StreamStep) -> io::Result<()> {
         let tree = &self.tree;
         match step {
-            Step::Remove { name } => clear(tree, name),
-            Step::Directory { name } if name.is_root() => Ok(()),
-            Step::Directory { name } => {
+            StreamStep::Remove { name } => clear(tree, name),
+            StreamStep::Directory { name } if name.is_root() => Ok(()),
+            StreamStep::Directory { name } => {
                 // A former writer may have a nested subvolume here, whose contents no snapshot would have.
                 if tree.dir(&name.0).is_ok() && !crate::btrfs::is_subvolume(&tree.full_path(name)) {
                     return Ok(());
@@ -205,8 +210,8 @@ impl<'a> Applier<'a> {
                 let (dir, last) = tree.locate(name)?;
                 Ok(mkdirat(&dir, last, Mode::RWXU)?)
             }
-            Step::Finish { name, meta } => meta.apply_to(tree.dir(&name.0)?),
-            Step::File { name, source, len, meta } => {
+            StreamStep::Finish { name, meta } => meta.apply_to(tree.dir(&name.0)?),
+            StreamStep::File { name, source, len, meta } => {
                 if *source != FileSource::Same {
                     clear(tree, name)?;
                 }
@@ -225,31 +230,31 @@ impl<'a> Applier<'a> {
                 self.open = Some(OpenFile { name: name.clone(), file, meta: meta.clone() });
                 Ok(())
             }
-            Step::Link { name, to } => {
+            StreamStep::Link { name, to } => {
                 clear(tree, name)?;
                 let (from, first) = tree.locate(to)?;
                 let (dir, last) = tree.locate(name)?;
                 Ok(linkat(&from, first, &dir, last, AtFlags::empty())?)
             }
-            Step::Symlink { name, target, meta } => {
+            StreamStep::Symlink { name, target, meta } => {
                 clear(tree, name)?;
                 let (dir, last) = tree.locate(name)?;
                 symlinkat(target.as_slice(), &dir, last)?;
                 meta.apply_at(&dir, last, true)
             }
-            Step::Pipe { name, meta } => {
+            StreamStep::Pipe { name, meta } => {
                 clear(tree, name)?;
                 let (dir, last) = tree.locate(name)?;
                 mknodat(&dir, last, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
                 meta.apply_at(&dir, last, false)
             }
-            Step::Begin { .. }
-            | Step::Stash { .. }
-            | Step::Data { .. }
-            | Step::Hole { .. }
-            | Step::Spooled { .. }
-            | Step::Trailer(_)
-            | Step::Allocate => Ok(()),
+            StreamStep::Begin { .. }
+            | StreamStep::Stash { .. }
+            | StreamStep::Data { .. }
+            | StreamStep::Hole { .. }
+            | StreamStep::Spooled { .. }
+            | StreamStep::Trailer(_)
+            | StreamStep::Allocate => Ok(()),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crate::footprint::{Expected, Footprint, Watch};
 use crate::steps::RelPath;
-use crate::subvolume::store::{Snapshot, Summary, current_snapshot};
+use crate::subvolume::store::{SubvolumeSnapshot, Summary, current_snapshot};
 use crate::subvolume::view::View;
 use crate::tracking::{self, Totals};
 use crate::tree::{BLOCK, FileKind, Tree, TreeEntry};
@@ -16,7 +16,7 @@ use crate::{Error, seal};
 pub(crate) enum Contents {
     /// Sorted by path.
     Listing(Vec<TreeEntry>),
-    Snapshot(Snapshot),
+    Snapshot(SubvolumeSnapshot),
     /// Only the totals are those of the moment; entries are looked up in the directory as it is now.
     Tracked(PathBuf, Totals),
 }
@@ -98,7 +98,7 @@ impl Contents {
         Err(Error::BasisMismatch)
     }
 
-    pub(crate) fn snapshot(&self) -> Option<&Snapshot> {
+    pub(crate) fn snapshot(&self) -> Option<&SubvolumeSnapshot> {
         if let Self::Snapshot(snapshot) = self { Some(snapshot) } else { None }
     }
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use crate::seal::fingerprint;
-use crate::steps::{FileSource, RelPath, Step};
+use crate::steps::{FileSource, RelPath, StreamStep};
 use crate::tree::{FileKind, TreeEntry};
 
 /// At most this many names or files of a difference are kept in memory for a snapshot.
@@ -51,28 +51,29 @@ impl Footprint {
         Self { clears_all, names: (!clears_all).then(BTreeSet::new), ..Self::default() }
     }
 
-    pub(crate) fn record(&mut self, step: &Step) {
+    pub(crate) fn record(&mut self, step: &StreamStep) {
         match step {
-            Step::Begin { .. }
-            | Step::Data { .. }
-            | Step::Hole { .. }
-            | Step::Spooled { .. }
-            | Step::Trailer(_)
-            | Step::Allocate => {}
-            Step::Stash { name, .. } => self.allow(name),
-            Step::Remove { name } => self.clear(name),
-            Step::Finish { name, .. } | Step::File { name, source: FileSource::Same, .. } => {
-                self.require(name)
-            }
-            Step::Directory { name } => {
+            StreamStep::Begin { .. }
+            | StreamStep::Data { .. }
+            | StreamStep::Hole { .. }
+            | StreamStep::Spooled { .. }
+            | StreamStep::Trailer(_)
+            | StreamStep::Allocate => {}
+            StreamStep::Stash { name, .. } => self.allow(name),
+            StreamStep::Remove { name } => self.clear(name),
+            StreamStep::Finish { name, .. }
+            | StreamStep::File { name, source: FileSource::Same, .. } => self.require(name),
+            StreamStep::Directory { name } => {
                 self.allow(&name.parent().unwrap_or_default());
                 self.require(name);
             }
-            Step::File { name, .. } | Step::Symlink { name, .. } | Step::Pipe { name, .. } => {
+            StreamStep::File { name, .. }
+            | StreamStep::Symlink { name, .. }
+            | StreamStep::Pipe { name, .. } => {
                 self.clear(name);
                 self.require(name);
             }
-            Step::Link { name, to } => {
+            StreamStep::Link { name, to } => {
                 self.clear(name);
                 self.require(name);
                 self.require(to);

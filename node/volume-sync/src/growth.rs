@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use crate::steps::{FileSource, RelPath, Step};
+use crate::steps::{FileSource, RelPath, StreamStep};
 use crate::tree::{BLOCK, FileKind, Tree, TreeEntry};
 
 #[derive(Debug, Default)]
@@ -25,10 +25,10 @@ impl Growth {
         Self { freed: files.map(|found| found.blocks * BLOCK).sum(), ..Self::default() }
     }
 
-    pub(crate) fn record(&mut self, step: &Step, tree: &Tree) {
+    pub(crate) fn record(&mut self, step: &StreamStep, tree: &Tree) {
         match step {
-            Step::Stash { name, .. } => self.stashed.push(tree.allocated_size(name)),
-            Step::File { name, source, len, .. } => {
+            StreamStep::Stash { name, .. } => self.stashed.push(tree.allocated_size(name)),
+            StreamStep::File { name, source, len, .. } => {
                 self.end_file();
                 let existing = match source {
                     FileSource::Same => tree.allocated_size(name),
@@ -42,18 +42,18 @@ impl Growth {
                 };
                 self.file = Some((*len, existing, 0));
             }
-            Step::Allocate => {
+            StreamStep::Allocate => {
                 if let Some((len, _, received)) = &mut self.file {
                     *received = *len;
                 }
             }
-            Step::Data { len, .. } | Step::Spooled { len, .. } => {
+            StreamStep::Data { len, .. } | StreamStep::Spooled { len, .. } => {
                 self.written += u64::from(*len);
                 if let Some((_, _, received)) = &mut self.file {
                     *received += u64::from(*len);
                 }
             }
-            Step::Remove { name } => self.freed += tree.allocated_size(name),
+            StreamStep::Remove { name } => self.freed += tree.allocated_size(name),
             _ => {}
         }
     }

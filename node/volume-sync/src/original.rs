@@ -33,7 +33,7 @@ use crate::scan::{Changes, EarlierReads, Scan, ScanResult};
 use crate::scope::Scope;
 use crate::sources::Sources;
 use crate::spool::{self, SpooledPages};
-use crate::steps::{RelPath, Step};
+use crate::steps::{RelPath, StreamStep};
 use crate::tracking::{self, Pass};
 use crate::tree::{FileKind, Tree, TreeEntry};
 use crate::{Error, HashCache, inventory};
@@ -454,7 +454,7 @@ pub(crate) fn write_unchanged(
     let mut differences = Vec::new();
     for original in originals {
         // Without a stream to follow, the standby would empty its copy.
-        let begin = Step::Begin { after: Some(original.after.ok_or(Error::BasisMismatch)?) };
+        let begin = StreamStep::Begin { after: Some(original.after.ok_or(Error::BasisMismatch)?) };
         packing::write(StreamKind::Difference, out, false, &|| false, |writer| writer.put(&begin))?;
         differences.push(ScanResult::default().into());
     }

@@ -377,13 +377,13 @@ impl<'a> BlockReader<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::steps::Step;
+    use crate::steps::StreamStep;
 
     /// Streams from other versions of shoal must stay readable. The compressed bytes that this version writes may
     /// differ.
     #[test]
     fn version_1_stream_is_readable() {
-        let step = Step::Data { at: 1, len: 2 };
+        let step = StreamStep::Data { at: 1, len: 2 };
         let mut written = Vec::new();
         let put = |writer: &mut BlockWriter| writer.put(&step);
         let ((), checksum) =
@@ -392,7 +392,7 @@ mod tests {
             let mut from = stream;
             let mut read = BlockReader::new(StreamKind::Difference, &mut from).unwrap();
             assert_eq!(read.next().unwrap(), Some(step.clone()), "{written:?}");
-            assert_eq!(read.next::<Step>().unwrap(), None);
+            assert_eq!(read.next::<StreamStep>().unwrap(), None);
             assert!(stream == GOLDEN || read.checksum() == checksum);
         }
         let mut other = GOLDEN;
@@ -423,7 +423,7 @@ mod tests {
         ] {
             let mut from = stream.as_slice();
             let mut read = BlockReader::new(StreamKind::Difference, &mut from).unwrap();
-            let error = read.next::<Step>().unwrap_err().to_string();
+            let error = read.next::<StreamStep>().unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -5,7 +5,7 @@ use std::io::Read;
 use crate::Error;
 use crate::packing::{BlockReader, StreamKind};
 use crate::pages::PART;
-use crate::steps::{FileSource, Step, Trailer};
+use crate::steps::{FileSource, StreamStep, Trailer};
 
 /// A reader of the steps of a difference. After a `Data` step, its payload is in `bytes`.
 pub(crate) struct StepReader<'a> {
@@ -22,7 +22,7 @@ pub(crate) struct StepReader<'a> {
 impl<'a> StepReader<'a> {
     pub(crate) fn new(from: &'a mut dyn Read) -> Result<Self, Error> {
         let mut from = BlockReader::new(StreamKind::Difference, from)?;
-        let Some(Step::Begin { after }) = from.next()? else {
+        let Some(StreamStep::Begin { after }) = from.next()? else {
             return Err(Error::Damaged("the difference does not start with a Begin step".into()));
         };
         Ok(Self {
@@ -56,58 +56,58 @@ impl<'a> StepReader<'a> {
     }
 
     /// Returns the next step, or `None` at the end of the stream after verifying its checksum.
-    pub(crate) fn next(&mut self) -> Result<Option<Step>, Error> {
+    pub(crate) fn next(&mut self) -> Result<Option<StreamStep>, Error> {
         let Some(step) = self.from.next()? else { return Ok(None) };
         if !self.validate(&step) {
             return Err(Error::Damaged(format!("invalid step: {step:?}")));
         }
-        if let Step::Data { len, .. } = step {
+        if let StreamStep::Data { len, .. } = step {
             self.bytes.resize(len as usize, 0);
             self.from.fill(&mut self.bytes)?;
         }
         Ok(Some(step))
     }
 
-    fn validate(&mut self, step: &Step) -> bool {
+    fn validate(&mut self, step: &StreamStep) -> bool {
         let within = |file: Option<u64>, at: u64, len: u64| {
             file.is_some_and(|file| at.checked_add(len).is_some_and(|end| end <= file))
         };
         match step {
-            Step::Allocate => return self.file.is_some(),
-            Step::Data { at, len } | Step::Spooled { at, len, .. } => {
+            StreamStep::Allocate => return self.file.is_some(),
+            StreamStep::Data { at, len } | StreamStep::Spooled { at, len, .. } => {
                 return *len as usize <= PART && within(self.file, *at, u64::from(*len));
             }
-            Step::Hole { at, len } => return within(self.file, *at, *len),
+            StreamStep::Hole { at, len } => return within(self.file, *at, *len),
             _ => self.file = None,
         }
-        if let Step::Stash { number, name } = step {
+        if let StreamStep::Stash { number, name } = step {
             let is_next = *number == self.stashed && !self.has_begun;
             self.stashed += 1;
             return is_next && !name.is_root() && name.is_valid();
         }
         self.has_begun = true;
         match step {
-            Step::File { name, source, len, .. } => {
+            StreamStep::File { name, source, len, .. } => {
                 self.file = Some(*len);
                 let is_source_valid =
                     !matches!(source, FileSource::Stash(number) if *number >= self.stashed);
                 // Offsets are signed in the kernel.
                 is_source_valid && i64::try_from(*len).is_ok() && !name.is_root() && name.is_valid()
             }
-            Step::Remove { name } | Step::Symlink { name, .. } | Step::Pipe { name, .. } => {
-                !name.is_root() && name.is_valid()
-            }
-            Step::Link { name, to } => {
+            StreamStep::Remove { name }
+            | StreamStep::Symlink { name, .. }
+            | StreamStep::Pipe { name, .. } => !name.is_root() && name.is_valid(),
+            StreamStep::Link { name, to } => {
                 !name.is_root() && name.is_valid() && !to.is_root() && to.is_valid()
             }
-            Step::Directory { name } | Step::Finish { name, .. } => name.is_valid(),
-            Step::Trailer(trailer) => self.trailer.replace(trailer.clone()).is_none(),
-            Step::Begin { .. }
-            | Step::Stash { .. }
-            | Step::Data { .. }
-            | Step::Hole { .. }
-            | Step::Spooled { .. }
-            | Step::Allocate => false,
+            StreamStep::Directory { name } | StreamStep::Finish { name, .. } => name.is_valid(),
+            StreamStep::Trailer(trailer) => self.trailer.replace(trailer.clone()).is_none(),
+            StreamStep::Begin { .. }
+            | StreamStep::Stash { .. }
+            | StreamStep::Data { .. }
+            | StreamStep::Hole { .. }
+            | StreamStep::Spooled { .. }
+            | StreamStep::Allocate => false,
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::pages::{NO_PAGES, PART, PageEditor, PageHashes, Run};
 use crate::reading::{self, Part, PartSelection, RemotePages};
 use crate::sources::{Basis, Sources};
 use crate::spool::SpooledPages;
-use crate::steps::{FileSource, RelPath, Step};
+use crate::steps::{FileSource, RelPath, StreamStep};
 use crate::tree::{FileKind, Tree, TreeEntry, is_gone};
 use crate::{Error, HashCache};
 
@@ -120,7 +120,7 @@ impl<'a, 'g> Scan<'a, 'g> {
 
     /// The listing must have the directories of the `backlog`, and none of its files.
     pub(crate) fn run(mut self, after: Option<u64>, backlog: Backlog) -> Result<ScanResult, Error> {
-        self.writer.put(&Step::Begin { after })?;
+        self.writer.put(&StreamStep::Begin { after })?;
         let (mut known, mut changed) = (0, Vec::new());
         for found in self.sources.found {
             let before = self.sources.known.get(&found.name);
@@ -194,7 +194,7 @@ impl<'a, 'g> Scan<'a, 'g> {
         }
     }
 
-    fn put(&mut self, step: &Step) -> Result<(), Error> {
+    fn put(&mut self, step: &StreamStep) -> Result<(), Error> {
         self.result.steps += 1;
         self.writer.put(step)
     }
@@ -243,7 +243,7 @@ impl<'a, 'g> Scan<'a, 'g> {
                 Basis::Nothing => (FileSource::New, None),
                 Basis::Same(body) => (FileSource::Same, Some(body)),
                 Basis::Moved(name, body) => {
-                    self.put(&Step::Stash { number, name: name.clone() })?;
+                    self.put(&StreamStep::Stash { number, name: name.clone() })?;
                     number += 1;
                     (FileSource::Stash(number - 1), Some(body))
                 }
@@ -265,7 +265,7 @@ impl<'a, 'g> Scan<'a, 'g> {
             let parent = name.parent();
             // Removing a directory also removes its contents.
             if !parent.as_ref().is_some_and(|parent| vanished.contains(parent)) {
-                self.put(&Step::Remove { name: (*name).clone() })?;
+                self.put(&StreamStep::Remove { name: (*name).clone() })?;
                 self.touch(name);
             }
         }
@@ -288,7 +288,7 @@ impl<'a, 'g> Scan<'a, 'g> {
             },
             FileKind::Directory => {
                 if !matches!(before, Some(RemoteState::Directory(_))) {
-                    self.put(&Step::Directory { name: name.clone() })?;
+                    self.put(&StreamStep::Directory { name: name.clone() })?;
                     self.touch(name);
                 }
                 self.dirs.entry(name.clone()).or_insert(false);
@@ -305,7 +305,7 @@ impl<'a, 'g> Scan<'a, 'g> {
                 {
                     return Ok(before.cloned());
                 }
-                let step = Step::Symlink {
+                let step = StreamStep::Symlink {
                     name: name.clone(),
                     target: target.clone(),
                     meta: meta.clone(),
@@ -317,13 +317,13 @@ impl<'a, 'g> Scan<'a, 'g> {
                 if matches!(before, Some(RemoteState::Pipe(old)) if *old == meta) {
                     return Ok(before.cloned());
                 }
-                (RemoteState::Pipe(meta.clone()), Step::Pipe { name: name.clone(), meta })
+                (RemoteState::Pipe(meta.clone()), StreamStep::Pipe { name: name.clone(), meta })
             }
             FileKind::Other => {
                 if matches!(before, None | Some(RemoteState::Absent)) {
                     return Ok(Some(RemoteState::Absent));
                 }
-                (RemoteState::Absent, Step::Remove { name: name.clone() })
+                (RemoteState::Absent, StreamStep::Remove { name: name.clone() })
             }
         };
         self.put(&step)?;
@@ -346,7 +346,7 @@ impl<'a, 'g> Scan<'a, 'g> {
         let is_linked = matches!(before, Some(RemoteState::Link(old)) if old == to)
             && !self.replaced.contains(&found.stamp.inode);
         if !is_linked {
-            self.put(&Step::Link { name: name.clone(), to: to.clone() })?;
+            self.put(&StreamStep::Link { name: name.clone(), to: to.clone() })?;
             self.touch(name);
         }
         Ok(Some(RemoteState::Link(to.clone())))
@@ -394,7 +394,8 @@ impl<'a, 'g> Scan<'a, 'g> {
                 (FileMeta::of(found, &file).map_err(failed)?, Content::Unread(file, selection))
             }
         };
-        let mut first = Some(Step::File { name: name.clone(), source, len, meta: meta.clone() });
+        let mut first =
+            Some(StreamStep::File { name: name.clone(), source, len, meta: meta.clone() });
         if source != FileSource::Same || before.is_none_or(|old| old.len != len || old.meta != meta)
         {
             self.put_file_step(&mut first)?;
@@ -415,14 +416,14 @@ impl<'a, 'g> Scan<'a, 'g> {
             self.keeps_allocation && found.is_fully_allocated() && pages.has_zeros(len);
         if is_preallocated && (first.is_none() || before.is_none_or(|old| !old.is_preallocated)) {
             self.put_file_step(&mut first)?;
-            self.put(&Step::Allocate)?;
+            self.put(&StreamStep::Allocate)?;
         }
         let names = self.sources.names(found).len().max(1);
         Ok(RemoteState::File(RemoteFile { meta, len, pages, names, is_preallocated }))
     }
 
     /// Writes the `File` step that precedes a file's data, unless it has been written already.
-    fn put_file_step(&mut self, step: &mut Option<Step>) -> Result<(), Error> {
+    fn put_file_step(&mut self, step: &mut Option<StreamStep>) -> Result<(), Error> {
         step.take().map_or(Ok(()), |step| self.put(&step))
     }
 
@@ -433,7 +434,7 @@ impl<'a, 'g> Scan<'a, 'g> {
         found: &TreeEntry,
         content: Content<'_>,
         pages: PageHashes,
-        first: &mut Option<Step>,
+        first: &mut Option<StreamStep>,
     ) -> Result<PageHashes, Error> {
         let (tree, inode) = (self.tree, found.stamp.inode);
         let failed = |error| Error::file("read", &tree.full_path(&found.name))(error);
@@ -455,7 +456,12 @@ impl<'a, 'g> Scan<'a, 'g> {
         Ok(pages.finish())
     }
 
-    fn part(&mut self, inode: u64, part: &Part, first: &mut Option<Step>) -> Result<(), Error> {
+    fn part(
+        &mut self,
+        inode: u64,
+        part: &Part,
+        first: &mut Option<StreamStep>,
+    ) -> Result<(), Error> {
         let mut bytes = part.bytes.as_slice();
         for run in &part.runs {
             self.put_file_step(first)?;
@@ -463,7 +469,7 @@ impl<'a, 'g> Scan<'a, 'g> {
             match *run {
                 Run::Data(from, to) => {
                     let len = (to - from) as u32;
-                    self.put(&Step::Data { at: begin + from as u64, len })?;
+                    self.put(&StreamStep::Data { at: begin + from as u64, len })?;
                     let (data, rest) = bytes.split_at(to - from);
                     self.writer.bytes(data)?;
                     bytes = rest;
@@ -471,11 +477,11 @@ impl<'a, 'g> Scan<'a, 'g> {
                 }
                 Run::Spooled(from, to) => {
                     let len = (to - from) as u32;
-                    self.put(&Step::Spooled { file: inode, at: begin + from as u64, len })?;
+                    self.put(&StreamStep::Spooled { file: inode, at: begin + from as u64, len })?;
                 }
                 Run::Zeros(from, to) => {
                     let len = (to - from) as u64;
-                    self.put(&Step::Hole { at: begin + from as u64, len })?;
+                    self.put(&StreamStep::Hole { at: begin + from as u64, len })?;
                 }
             }
         }
@@ -507,7 +513,7 @@ impl<'a, 'g> Scan<'a, 'g> {
             };
             let before = sources.known.get(name).map(|known| &known.state);
             if *touched || !matches!(before, Some(RemoteState::Directory(old)) if *old == meta) {
-                self.put(&Step::Finish { name: name.clone(), meta: meta.clone() })?;
+                self.put(&StreamStep::Finish { name: name.clone(), meta: meta.clone() })?;
             }
             self.record(found, RemoteState::Directory(meta));
         }

@@ -185,15 +185,15 @@ mod tests {
     use membership::wire::encode;
 
     use super::*;
-    use crate::steps::Step;
+    use crate::steps::StreamStep;
 
     #[test]
     fn wire_format_is_stable() {
         let pages = SpoolItem::Pages { file: 7, at: 8, len: 9 };
         assert_eq!(encode(&pages).unwrap(), [b'o', 1, 0, 7, 8, 9]);
         assert_eq!(encode(&SpoolItem::Remove { file: 7 }).unwrap(), [b'o', 1, 1, 7]);
-        let reference = Step::Spooled { file: 7, at: 8, len: 9 };
+        let reference = StreamStep::Spooled { file: 7, at: 8, len: 9 };
         assert_eq!(encode(&reference).unwrap(), [b'd', 1, 11, 7, 8, 9]);
-        assert_eq!(encode(&Step::Allocate).unwrap(), [b'd', 1, 12]);
+        assert_eq!(encode(&StreamStep::Allocate).unwrap(), [b'd', 1, 12]);
     }
 }

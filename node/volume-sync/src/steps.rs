@@ -70,7 +70,7 @@ pub(crate) enum FileSource {
 /// One step of a difference. Each step, and the whole sequence, is idempotent, so that it can be replayed after a
 /// crash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Step {
+pub(crate) enum StreamStep {
     /// The first step, which identifies the stream that this one follows. `None` empties the directory.
     Begin {
         after: Option<u64>,
@@ -159,7 +159,7 @@ pub(crate) struct Cursor {
     pub(crate) offset: u64,
 }
 
-impl Versioned for Step {
+impl Versioned for StreamStep {
     const TAG: u8 = b'd';
     const VERSION: u8 = 1;
     /// Extended attributes dominate the size, at up to 64 KiB each.
@@ -230,25 +230,30 @@ mod tests {
             attributes: vec![(b"user.x".to_vec(), b"\0".to_vec())],
         };
         let steps = [
-            Step::Begin { after: None },
-            Step::Begin { after: Some(300) },
-            Step::Stash { number: 1, name: name() },
-            Step::Remove { name: name() },
-            Step::Directory { name: RelPath::default() },
-            Step::File { name: name(), source: FileSource::Same, len: 5000, meta: meta() },
-            Step::File { name: name(), source: FileSource::New, len: 0, meta: FileMeta::default() },
-            Step::File {
+            StreamStep::Begin { after: None },
+            StreamStep::Begin { after: Some(300) },
+            StreamStep::Stash { number: 1, name: name() },
+            StreamStep::Remove { name: name() },
+            StreamStep::Directory { name: RelPath::default() },
+            StreamStep::File { name: name(), source: FileSource::Same, len: 5000, meta: meta() },
+            StreamStep::File {
+                name: name(),
+                source: FileSource::New,
+                len: 0,
+                meta: FileMeta::default(),
+            },
+            StreamStep::File {
                 name: name(),
                 source: FileSource::Stash(1),
                 len: 1,
                 meta: FileMeta::default(),
             },
-            Step::Data { at: 4096, len: 904 },
-            Step::Hole { at: 0, len: 4096 },
-            Step::Link { name: name(), to: name() },
-            Step::Symlink { name: name(), target: b"/x".to_vec(), meta: FileMeta::default() },
-            Step::Pipe { name: name(), meta: FileMeta::default() },
-            Step::Finish { name: name(), meta: FileMeta::default() },
+            StreamStep::Data { at: 4096, len: 904 },
+            StreamStep::Hole { at: 0, len: 4096 },
+            StreamStep::Link { name: name(), to: name() },
+            StreamStep::Symlink { name: name(), target: b"/x".to_vec(), meta: FileMeta::default() },
+            StreamStep::Pipe { name: name(), meta: FileMeta::default() },
+            StreamStep::Finish { name: name(), meta: FileMeta::default() },
         ];
         let pieces = [
             InventoryItem::Directory { name: name(), meta: FileMeta::default() },
@@ -267,7 +272,7 @@ mod tests {
         let mut all: Vec<String> = Vec::new();
         for step in steps {
             let bytes = encode(&step).unwrap();
-            assert_eq!(decode::<Step>(&bytes).unwrap(), step);
+            assert_eq!(decode::<StreamStep>(&bytes).unwrap(), step);
             all.push(hex(bytes));
         }
         for piece in pieces {
@@ -307,7 +312,7 @@ mod tests {
         let from = Cursor { name: RelPath(b"a"[..].into()), offset: 3 };
         let slice = Some(Slice { from, to: None, digest: 4 });
         let trailer =
-            Step::Trailer(Trailer { id: 2, slice, verified_ago: Some(Duration::new(5, 6)) });
+            StreamStep::Trailer(Trailer { id: 2, slice, verified_ago: Some(Duration::new(5, 6)) });
         assert_eq!(encode(&trailer).unwrap(), [b'd', 1, 13, 2, 1, 1, b'a', 3, 0, 4, 1, 5, 6]);
         assert_eq!(encode(&InventoryItem::Snapshot { id: 2 }).unwrap(), [b'p', 1, 7, 2]);
     }

@@ -14,7 +14,7 @@ use shoal_model::io::volumes::{Labels, Position, VolumeMark, VolumeRole};
 use shoal_model::rfc3339;
 use shoal_model::spec::volume_size::SIZE;
 use shoal_model::spec::volumes::{PARTIAL_COPY_INFIX, is_partial_copy, refuse_partial_copy};
-use shoal_replication::{Failure, Inspection, VolumeState};
+use shoal_replication::{Inspection, JobFailure, VolumeState};
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
 use shoal_volume_sync::{ConflictCopyDir, Dirs, DivergentRound, Extent, Target, damage};
@@ -88,7 +88,7 @@ fn has_only_images(bundle: &[Dirs]) -> bool {
 }
 
 /// The failure of a job that stores another host's data in `bundle`.
-pub(super) fn disk_failure(bundle: &[Dirs], error: shoal_volume_sync::Error) -> Failure {
+pub(super) fn disk_failure(bundle: &[Dirs], error: shoal_volume_sync::Error) -> JobFailure {
     let is_in_image = |path: &Path| {
         let is_inside = |dirs: &&Dirs| dirs.data.parent().is_some_and(|dir| path.starts_with(dir));
         bundle.iter().filter(is_inside).any(|dirs| Image::of(&dirs.data).exists())
@@ -96,9 +96,9 @@ pub(super) fn disk_failure(bundle: &[Dirs], error: shoal_volume_sync::Error) -> 
     if !error.is_full() {
         failure(error)
     } else if has_only_images(bundle) || error.full_path().is_some_and(is_in_image) {
-        Failure::ImageFull
+        JobFailure::ImageFull
     } else {
-        Failure::NoSpace
+        JobFailure::NoSpace
     }
 }
 
@@ -132,7 +132,7 @@ fn dirs_of(paths: VolumeDirs) -> Dirs {
     Dirs { data: paths.data, meta_dir: paths.metadata }
 }
 
-pub(super) fn has_files(dirs: &Dirs) -> Result<bool, Failure> {
+pub(super) fn has_files(dirs: &Dirs) -> Result<bool, JobFailure> {
     Ok(std::fs::read_dir(&dirs.data).map_err(failure)?.next().is_some())
 }
 
@@ -147,8 +147,8 @@ impl LocalVolumes {
     pub(super) async fn on_disk<T: Send + 'static>(
         &self,
         bundle: &[String],
-        work: impl FnOnce(&mut Option<Target>) -> Result<T, Failure> + Send + 'static,
-    ) -> Result<T, Failure> {
+        work: impl FnOnce(&mut Option<Target>) -> Result<T, JobFailure> + Send + 'static,
+    ) -> Result<T, JobFailure> {
         let mut target = self.disks.lock(bundle).await;
         blocking(move || work(&mut target)).await
     }
@@ -158,7 +158,7 @@ impl LocalVolumes {
         &self,
         volume: &str,
         labels: Option<BTreeMap<String, String>>,
-    ) -> Result<Dirs, Failure> {
+    ) -> Result<Dirs, JobFailure> {
         let paths = match (self.engine.find(volume).await?, labels) {
             (Some(paths), None) => paths,
             (Some(paths), Some(_)) => {
@@ -182,7 +182,7 @@ impl LocalVolumes {
         &self,
         volumes: &[String],
         create: Option<&Labels>,
-    ) -> Result<Vec<Dirs>, Failure> {
+    ) -> Result<Vec<Dirs>, JobFailure> {
         let mut bundle = Vec::new();
         for volume in volumes {
             let as_copy = || [(COPY_LABEL.to_owned(), String::new())].into();
@@ -198,7 +198,7 @@ impl LocalVolumes {
         volumes: &[String],
         create: Option<&Labels>,
         assignments: &AssignmentWatch,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         let role =
             volumes.first().and_then(|first| Some(assignments.borrow().get(first)?.role.clone()));
         // In any other role, a task may be starting.
@@ -216,7 +216,7 @@ impl LocalVolumes {
         Ok(())
     }
 
-    pub(super) async fn inspect(&self, volumes: &[String]) -> Result<Inspection, Failure> {
+    pub(super) async fn inspect(&self, volumes: &[String]) -> Result<Inspection, JobFailure> {
         let (mut states, mut writers) = (Vec::new(), Vec::new());
         for volume in volumes {
             let state = self.inspect_volume(volumes, volume).await?;
@@ -238,7 +238,7 @@ impl LocalVolumes {
         &self,
         bundle: &[String],
         volume: &str,
-    ) -> Result<VolumeState, Failure> {
+    ) -> Result<VolumeState, JobFailure> {
         let Some(found) = self.engine.inspect(volume).await? else {
             return Ok(VolumeState::default());
         };
@@ -290,7 +290,7 @@ impl LocalVolumes {
         epoch: u64,
         create: Option<Labels>,
         accept_damage: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         let bundle = self.bundle_dirs(volumes, create.as_ref()).await?;
         self.mark(volumes, bundle, move |bundle| {
             DivergentRound::remove_drafts(bundle);
@@ -308,7 +308,7 @@ impl LocalVolumes {
         volumes: &[String],
         position: Position,
         fingerprints: Vec<u64>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         let bundle = self.bundle_dirs(volumes, None).await?;
         let seal =
             move |bundle: &[Dirs]| Target::open(bundle)?.seal(stored(position), &fingerprints);
@@ -321,7 +321,7 @@ impl LocalVolumes {
         volumes: &[String],
         bundle: Vec<Dirs>,
         write: impl Fn(&[Dirs]) -> Result<(), shoal_volume_sync::Error> + Send + 'static,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         self.on_disk(volumes, move |target| {
             *target = None;
             let images = bundle.iter().map(|dirs| Image::of(&dirs.data)).filter(Image::exists);
@@ -338,7 +338,7 @@ impl LocalVolumes {
         .await
     }
 
-    pub(super) async fn unmark(&self, bundle: &[String], volume: &str) -> Result<(), Failure> {
+    pub(super) async fn unmark(&self, bundle: &[String], volume: &str) -> Result<(), JobFailure> {
         let dirs = [self.dirs(volume, None).await?];
         self.change(bundle, move || shoal_volume_sync::unmark(&dirs)).await
     }
@@ -348,7 +348,7 @@ impl LocalVolumes {
         &self,
         bundle: &[String],
         work: impl FnOnce() -> Result<(), shoal_volume_sync::Error> + Send + 'static,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         self.on_disk(bundle, move |target| {
             *target = None;
             work().map_err(failure)
@@ -360,7 +360,7 @@ impl LocalVolumes {
         &self,
         bundle: &[String],
         volume: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         let volume_dirs = self.dirs(volume, None).await?;
         let (conflict, conflict_dirs) =
             create_conflict_volume(&self.engine, volume, Extent::Whole).await?;
@@ -387,7 +387,7 @@ impl LocalVolumes {
         bundle: &[String],
         volume: &str,
         from: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         if is_partial_copy(from) {
             return Err(refuse_partial_copy(from).into());
         }
@@ -438,7 +438,7 @@ impl LocalVolumes {
         &self,
         volumes: &[String],
         fingerprints: &[u64],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         // A deletion must not depend on events.
         for volume in volumes {
             if let Some(Some(paths)) = self.engine.inspect(volume).await? {
@@ -471,7 +471,7 @@ impl LocalVolumes {
         Ok(())
     }
 
-    pub(super) async fn find_conflicts(&self) -> Result<Vec<(String, String)>, Failure> {
+    pub(super) async fn find_conflicts(&self) -> Result<Vec<(String, String)>, JobFailure> {
         drop(self.disks.listing.lock().await);
         let mut all = self.engine.labelled(RELEASED_CONFLICT_LABEL).await?;
         let labelled = self.engine.labelled(CONFLICT_LABEL).await?;
@@ -490,7 +490,7 @@ impl LocalVolumes {
         .await
     }
 
-    pub(super) async fn mark_dismissed(&self, conflict: &str) -> Result<(), Failure> {
+    pub(super) async fn mark_dismissed(&self, conflict: &str) -> Result<(), JobFailure> {
         let dirs = self.dirs(conflict, None).await?;
         blocking(move || ConflictCopyDir::at(&dirs.data, &dirs.meta_dir).dismiss().map_err(failure))
             .await
@@ -523,7 +523,7 @@ async fn create_conflict_volume(
 }
 
 /// An image becomes a conflict copy as a whole, so it needs the metadata of one before it moves.
-fn prepare_conflict_image(dirs: &Dirs) -> Result<(), Failure> {
+fn prepare_conflict_image(dirs: &Dirs) -> Result<(), JobFailure> {
     shoal_volume_sync::unmark(std::slice::from_ref(dirs)).map_err(failure)?;
     // The image may have been a conflict copy before.
     let retained = dirs.data.with_file_name(RETAINED_FILE);

@@ -43,7 +43,7 @@ use shoal_handle::CoreHandle;
 use shoal_model::io::command::Command;
 use shoal_model::io::volumes::{Labels, VolumeAssignments, VolumeRole};
 use shoal_replication::{
-    Action, Failure, Job, JobId, JobResult, Outcome, Replicator, Request, StreamId,
+    Action, Job, JobFailure, JobId, JobResult, Outcome, Replicator, Request, StreamId,
 };
 use shoal_settings::Settings;
 use shoal_system::clock::Clocks;
@@ -210,8 +210,8 @@ impl JobContext {
 
 type AssignmentWatch = watch::Receiver<Arc<VolumeAssignments>>;
 
-fn failure(error: impl std::fmt::Display) -> Failure {
-    Failure::Other(error.to_string())
+fn failure(error: impl std::fmt::Display) -> JobFailure {
+    JobFailure::Other(error.to_string())
 }
 
 fn millis(span: Duration) -> Millis {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_model::io::volumes::VolumeRole;
-use shoal_replication::Failure;
+use shoal_replication::JobFailure;
 use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
 use shoal_volume_sync::{Dirs, Target};
@@ -25,7 +25,7 @@ use super::{AssignmentWatch, blocking, failure};
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A failure ends the stream.
-fn apply(slot: &mut Option<Target>) -> Result<(), Failure> {
+fn apply(slot: &mut Option<Target>) -> Result<(), JobFailure> {
     let Some(mut target) = slot.take() else { return Ok(()) };
     target.apply_log().map_err(failure)?;
     *slot = Some(target);
@@ -33,7 +33,7 @@ fn apply(slot: &mut Option<Target>) -> Result<(), Failure> {
 }
 
 /// Applies a bundle's log without waiting for its other disk jobs.
-pub(super) async fn apply_to_files(bundle: Vec<Dirs>) -> Result<(), Failure> {
+pub(super) async fn apply_to_files(bundle: Vec<Dirs>) -> Result<(), JobFailure> {
     let apply = |dirs: &Dirs| shoal_volume_sync::apply_log(&dirs.meta_dir).map_err(failure);
     blocking(move || bundle.iter().try_for_each(apply)).await
 }
@@ -56,7 +56,7 @@ impl LocalVolumes {
     }
 
     /// Applies the rounds that the bundle's stream has logged.
-    pub(super) async fn apply_log(&self, volumes: &[String]) -> Result<(), Failure> {
+    pub(super) async fn apply_log(&self, volumes: &[String]) -> Result<(), JobFailure> {
         self.on_disk(volumes, apply).await
     }
 }

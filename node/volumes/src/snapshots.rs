@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use shoal_model::spec::volume_size::SIZE;
-use shoal_replication::{Failure, Snapshot};
+use shoal_replication::{JobFailure, SnapshotOutcome};
 use shoal_volume_sync::{
     Capture, Dirs, Error, FreezeError, SentRound, SnapshotSource, release_snapshots,
 };
@@ -49,7 +49,7 @@ impl SpaceWatch {
     }
 
     /// Fails if the stream has to end. The snapshots are then given up, so that the next stream does not hold them again.
-    pub(super) async fn check(self) -> Result<(), Failure> {
+    pub(super) async fn check(self) -> Result<(), JobFailure> {
         if self.since.elapsed() < MIN_HOLD {
             return Ok(());
         }
@@ -98,7 +98,7 @@ impl SnapshotSender {
         force: bool,
         limit: Duration,
         max_age: Duration,
-    ) -> Result<Snapshot, Failure> {
+    ) -> Result<SnapshotOutcome, JobFailure> {
         let mut frozen = Duration::ZERO;
         let captured = self.source.capture(max_age, &mut |take| {
             if cgroups.is_empty() {
@@ -121,16 +121,16 @@ impl SnapshotSender {
             })?
         });
         match captured {
-            Ok(capture) if capture.is_redundant && !force => Ok(Snapshot::Unchanged),
+            Ok(capture) if capture.is_redundant && !force => Ok(SnapshotOutcome::Unchanged),
             Ok(capture) => {
                 let (age, is_verifying) = (millis(capture.age), self.source.is_verifying());
                 self.round = Some((capture, frozen));
-                Ok(Snapshot::Captured { frozen: millis(frozen), age, is_verifying })
+                Ok(SnapshotOutcome::Captured { frozen: millis(frozen), age, is_verifying })
             }
             Err(Error::Thawed) if frozen < limit => {
-                Ok(Snapshot::Disturbed { frozen: millis(frozen) })
+                Ok(SnapshotOutcome::Disturbed { frozen: millis(frozen) })
             }
-            Err(Error::Thawed) => Ok(Snapshot::TooLarge),
+            Err(Error::Thawed) => Ok(SnapshotOutcome::TooLarge),
             Err(error) => Err(failure(error)),
         }
     }

@@ -8,7 +8,7 @@ use membership::time::Millis;
 use shoal_files::since_boot;
 use shoal_model::io::backups::has_caught_up;
 use shoal_model::io::volume_status::{HostVolumes, ReplicationState, RoundMethod, RoundStats};
-use shoal_replication::{Snapshot, Status};
+use shoal_replication::{SnapshotOutcome, Status};
 use shoal_system::lock::locked;
 use shoal_volume_sync::{Error, Target};
 use tokio::sync::watch;
@@ -155,15 +155,15 @@ impl SharedStatus {
         &self,
         volumes: &[String],
         method: RoundMethod,
-        snapshot: Snapshot,
+        snapshot: SnapshotOutcome,
         max_freeze: Millis,
     ) {
         let frozen = match snapshot {
-            Snapshot::Taken { frozen }
-            | Snapshot::Captured { frozen, .. }
-            | Snapshot::Disturbed { frozen } => frozen,
-            Snapshot::TooLarge => max_freeze,
-            Snapshot::Unchanged | Snapshot::NoCgroup => return,
+            SnapshotOutcome::Taken { frozen }
+            | SnapshotOutcome::Captured { frozen, .. }
+            | SnapshotOutcome::Disturbed { frozen } => frozen,
+            SnapshotOutcome::TooLarge => max_freeze,
+            SnapshotOutcome::Unchanged | SnapshotOutcome::NoCgroup => return,
         };
         self.observe(volumes, |observed| observed.rounds.latest = Some((method, frozen)));
     }

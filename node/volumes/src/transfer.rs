@@ -14,7 +14,7 @@ use membership::id::NodeId;
 use membership::time::Millis;
 use membership::wire;
 use shoal_model::io::volumes::{Labels, Position};
-use shoal_replication::{Failure, JobResult, Outcome, Request, Response, Snapshot};
+use shoal_replication::{JobFailure, JobResult, Outcome, Request, Response, SnapshotOutcome};
 use shoal_system::lock::locked;
 use shoal_system::rate::BandwidthLimiter;
 use shoal_volume_sync::{
@@ -100,19 +100,19 @@ impl Stream {
             .unwrap_or_else(|| Err("the stream was closed".into()))
     }
 
-    async fn check_space(&self) -> Result<(), Failure> {
+    async fn check_space(&self) -> Result<(), JobFailure> {
         let Some(watch) = locked(&self.space).clone() else { return Ok(()) };
         watch.check().await
     }
 
-    pub(super) async fn receive(&self, limit: Millis) -> Result<Response, Failure> {
+    pub(super) async fn receive(&self, limit: Millis) -> Result<Response, JobFailure> {
         let mut reader = self.reader.lock().await;
         let next = timeout(Duration::from_millis(limit.0), reader.as_mut().ok_or(BROKEN)?.next());
-        let frame = next.await.map_err(|_| Failure::Timeout)?;
+        let frame = next.await.map_err(|_| JobFailure::Timeout)?;
         wire::decode(&frame.ok_or("the connection ended")?.map_err(failure)?).map_err(failure)
     }
 
-    pub(super) async fn send(&self, response: &Response) -> Result<(), Failure> {
+    pub(super) async fn send(&self, response: &Response) -> Result<(), JobFailure> {
         self.send_frame(&wire::encode(response).map_err(failure)?).await
     }
 
@@ -123,7 +123,7 @@ impl Stream {
         }
     }
 
-    async fn send_frame(&self, frame: &[u8]) -> Result<(), Failure> {
+    async fn send_frame(&self, frame: &[u8]) -> Result<(), JobFailure> {
         self.writer.lock().await.as_mut().ok_or(BROKEN)?.send(frame).await.map_err(failure)
     }
 
@@ -132,7 +132,7 @@ impl Stream {
         &self,
         mut frames: mpsc::Receiver<Bytes>,
         rate: &BandwidthLimiter,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         while let Some(frame) = frames.recv().await {
             rate.acquire(frame.len()).await;
             self.send_frame(&frame).await?;
@@ -143,8 +143,8 @@ impl Stream {
     /// Runs blocking work on the sending state.
     async fn with_sending<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut SenderState) -> Result<T, Failure> + Send + 'static,
-    ) -> Result<T, Failure> {
+        work: impl FnOnce(&mut SenderState) -> Result<T, JobFailure> + Send + 'static,
+    ) -> Result<T, JobFailure> {
         let mut slot = self.sending.lock().await;
         let mut sending = slot.take().ok_or(BROKEN)?;
         let done = blocking(move || work(&mut sending).map(|result| (sending, result)));
@@ -155,7 +155,11 @@ impl Stream {
 }
 
 impl JobContext {
-    pub(super) async fn call(&self, to: NodeId, request: &Request) -> Result<CallReader, Failure> {
+    pub(super) async fn call(
+        &self,
+        to: NodeId,
+        request: &Request,
+    ) -> Result<CallReader, JobFailure> {
         let request = wire::encode(request).map_err(failure)?;
         self.gossip.call_for_blob(to, &request).await.map_err(failure)
     }
@@ -165,7 +169,7 @@ impl JobContext {
         stream: &Stream,
         to: NodeId,
         request: &Request,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         *stream.reader.lock().await = Some(self.call(to, request).await?);
         Ok(())
     }
@@ -175,13 +179,13 @@ impl JobContext {
         to: NodeId,
         request: &Request,
         limit: Millis,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, JobFailure> {
         let stream = Stream::default();
         let exchange = async {
             self.open(&stream, to, request).await?;
             stream.receive(limit).await
         };
-        timeout(Duration::from_millis(limit.0), exchange).await.map_err(|_| Failure::Timeout)?
+        timeout(Duration::from_millis(limit.0), exchange).await.map_err(|_| JobFailure::Timeout)?
     }
 
     pub(super) async fn send_inventory(
@@ -262,7 +266,7 @@ impl JobContext {
         volumes: &[String],
         stream: &Stream,
         reserve: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         self.receive_data(volumes, stream, move |target, mut from, disk| {
             if reserve {
                 target.catch_up(&mut SpaceCheckedReader::for_growth(from, disk))
@@ -279,7 +283,7 @@ impl JobContext {
         volumes: &[String],
         stream: &Stream,
         store: impl FnOnce(&mut Target, pipe::FrameReader, &Path) -> Result<T, Error> + Send + 'static,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, JobFailure> {
         // The reserve protects the host's own disk, which an image cannot fill.
         let bundle = self.local.bundle_dirs(volumes, None).await?;
         let dirs = bundle.iter().map(|dirs| dirs.data.clone());
@@ -317,7 +321,7 @@ impl JobContext {
         let volume = volumes.first().cloned().unwrap_or_default();
         let dirs = bundle.clone();
         let find =
-            move || Ok::<_, Failure>(if keep_allocation { Bases::find(&dirs) } else { None });
+            move || Ok::<_, JobFailure>(if keep_allocation { Bases::find(&dirs) } else { None });
         let bases = blocking(find).await?;
         let scanned = bases.as_ref().map_or_else(|| (0..bundle.len()).collect(), Bases::scanned);
         *locked(&stream.space) = SpaceWatch::start(&bundle, &scanned, volumes, &self.local.status);
@@ -362,7 +366,7 @@ impl JobContext {
                     Sender::Scan(ScanSender::new(configure(source), candidates))
                 }
             };
-            Ok::<_, Failure>(SenderState { bundle, scanned, sender })
+            Ok::<_, JobFailure>(SenderState { bundle, scanned, sender })
         });
         let (complete, sending) = tokio::join!(pipe::receive(&mut reader, frames), reading);
         if !complete {
@@ -373,7 +377,7 @@ impl JobContext {
     }
 
     /// Returns how many bytes differed.
-    pub(super) async fn fill(&self, stream: &Stream) -> Result<u64, Failure> {
+    pub(super) async fn fill(&self, stream: &Stream) -> Result<u64, JobFailure> {
         self.send_bulk(stream, &Response::Fill, |sender, out| {
             let source = match sender {
                 Sender::Scan(sender) => &mut sender.source,
@@ -390,7 +394,7 @@ impl JobContext {
     }
 
     /// Returns how many bytes were sent.
-    pub(super) async fn catch_up(&self, stream: &Stream) -> Result<u64, Failure> {
+    pub(super) async fn catch_up(&self, stream: &Stream) -> Result<u64, JobFailure> {
         self.send_bulk(stream, &Response::CatchUp, |sender, out| match sender {
             Sender::Scan(sender) => sender.source.catch_up(out),
             Sender::Mixed(sender) => sender.source.catch_up(out),
@@ -405,7 +409,7 @@ impl JobContext {
         stream: &Stream,
         header: &Response,
         write: impl FnOnce(&mut Sender, &mut dyn Write) -> Result<T, Error> + Send + 'static,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, JobFailure> {
         stream.send(header).await?;
         let (mut out, frames) = pipe::writer();
         let comparing = stream.with_sending(move |SenderState { sender, .. }| {
@@ -425,7 +429,7 @@ impl JobContext {
         fingerprints: Option<Vec<u64>>,
         max_freeze: Millis,
         max_age: Millis,
-    ) -> Result<Snapshot, Failure> {
+    ) -> Result<SnapshotOutcome, JobFailure> {
         let is_final = fingerprints.is_some();
         let max_age = Duration::from_millis(max_age.0);
         let prescan = stream.with_sending(move |SenderState { bundle, sender, .. }| {
@@ -437,7 +441,7 @@ impl JobContext {
                 Sender::Mixed(sender) => Some(sender.prepare(all, is_final, max_age)?),
             })
         });
-        let Some(to_freeze) = prescan.await? else { return Ok(Snapshot::Unchanged) };
+        let Some(to_freeze) = prescan.await? else { return Ok(SnapshotOutcome::Unchanged) };
         let to_freeze = if is_final { volumes.to_vec() } else { select(volumes, &to_freeze) };
         let list_writers = || stream.writers.list(&self.local.engine, &to_freeze);
         let pids = list_writers().await?;
@@ -446,10 +450,10 @@ impl JobContext {
             && !pids.is_empty()
             && !self.local.engine.has_only_declared_writers(volumes).await?
         {
-            return Ok(Snapshot::Disturbed { frozen: Millis::ZERO });
+            return Ok(SnapshotOutcome::Disturbed { frozen: Millis::ZERO });
         }
         let Some(cgroups) = pids.iter().copied().map(cgroup_of).collect::<Option<Vec<_>>>() else {
-            return Ok(Snapshot::NoCgroup);
+            return Ok(SnapshotOutcome::NoCgroup);
         };
         let freezer = self.freezer.clone();
         let taken = stream.with_sending(move |sending| {
@@ -461,13 +465,14 @@ impl JobContext {
                     sender.capture(&freezer, &cgroups, force, limit, max_age)?
                 }
             };
-            if matches!(snapshot, Snapshot::Taken { .. } | Snapshot::Captured { .. }) {
+            if matches!(snapshot, SnapshotOutcome::Taken { .. } | SnapshotOutcome::Captured { .. })
+            {
                 require_undamaged(&sending.bundle)?;
             }
             Ok((snapshot, sending.bundle.clone(), sending.scanned.clone()))
         });
         let ((snapshot, bundle, scanned), status) = (taken.await?, &self.local.status);
-        if matches!(snapshot, Snapshot::Captured { .. } | Snapshot::Unchanged) {
+        if matches!(snapshot, SnapshotOutcome::Captured { .. } | SnapshotOutcome::Unchanged) {
             *locked(&stream.space) = SpaceWatch::start(&bundle, &scanned, volumes, status);
         }
         for (index, volume) in volumes.chunks(1).enumerate() {
@@ -476,11 +481,12 @@ impl JobContext {
             status.record_snapshot(volume, method, snapshot, max_freeze);
         }
         // A container that has started since the listing was not frozen.
-        if let Snapshot::Taken { frozen } | Snapshot::Captured { frozen, .. } = snapshot
+        if let SnapshotOutcome::Taken { frozen } | SnapshotOutcome::Captured { frozen, .. } =
+            snapshot
             && !is_final
             && !list_writers().await?.is_subset(&pids)
         {
-            return Ok(Snapshot::Disturbed { frozen });
+            return Ok(SnapshotOutcome::Disturbed { frozen });
         }
         let Some(expected) = fingerprints else { return Ok(snapshot) };
         let found = self
@@ -488,7 +494,7 @@ impl JobContext {
             .on_disk(volumes, move |_| shoal_volume_sync::inspect(&bundle).map_err(failure))
             .await?;
         let unchanged = found.iter().map(|volume| volume.fingerprint).eq(expected);
-        Ok(if unchanged { snapshot } else { Snapshot::Disturbed { frozen: Millis::ZERO } })
+        Ok(if unchanged { snapshot } else { SnapshotOutcome::Disturbed { frozen: Millis::ZERO } })
     }
 
     pub(super) async fn send_round(
@@ -549,7 +555,7 @@ impl JobContext {
 
 /// Fails if a round may lack writes that did not reach the disk. Taking the round has itself written back pages, and only
 /// a sync reports the errors of that.
-fn require_undamaged(bundle: &[Dirs]) -> Result<(), Failure> {
+fn require_undamaged(bundle: &[Dirs]) -> Result<(), JobFailure> {
     for Dirs { data, meta_dir } in bundle {
         damage::sync_image(data).map_err(failure)?;
         if damage::exists(data, meta_dir) {

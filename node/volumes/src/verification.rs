@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use membership::id::NodeId;
-use shoal_replication::{Failure, JobResult, Outcome, Request, Response};
+use shoal_replication::{JobFailure, JobResult, Outcome, Request, Response};
 use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
 use shoal_volume_sync::{Dirs, Error, HashCache, Pace, Side, set_spill_directory};
@@ -39,7 +39,7 @@ pub(super) fn verified_at(caches: &Caches) -> Option<Duration> {
 }
 
 /// Runs a pass over each cache. It is cancelled when the future is dropped.
-async fn verify(caches: Caches, side: Side, pace: Pace) -> Result<(), Failure> {
+async fn verify(caches: Caches, side: Side, pace: Pace) -> Result<(), JobFailure> {
     let token = CancellationToken::new();
     let _guard = token.clone().drop_guard();
     blocking(move || {
@@ -78,7 +78,7 @@ impl UsedCaches {
     }
 
     /// Fails if the stream has to end.
-    pub(super) fn check(&self) -> Result<(), Failure> {
+    pub(super) fn check(&self) -> Result<(), JobFailure> {
         if locked(&self.0).iter().any(|(cache, before)| cache.mismatches() != *before) {
             return Err("a file has failed its verification, so the copy is compared again".into());
         }
@@ -102,9 +102,9 @@ async fn verify_periodically(
 ) {
     let open = async || {
         let bundle = bundle.clone();
-        let caches = blocking(move || Ok::<_, Failure>(open_caches(&bundle))).await?;
+        let caches = blocking(move || Ok::<_, JobFailure>(open_caches(&bundle))).await?;
         used.add(&caches);
-        Ok::<_, Failure>(caches)
+        Ok::<_, JobFailure>(caches)
     };
     let mut pause = PASS_INTERVAL;
     if side == Side::Standby {
@@ -119,7 +119,7 @@ async fn verify_periodically(
             let caches = open().await?;
             verify(caches.clone(), side, Pace::Background).await?;
             status.record_verification(&volumes, verified_at(&caches));
-            Ok::<_, Failure>(())
+            Ok::<_, JobFailure>(())
         };
         if let Err(error) = pass.await {
             warn!(?volumes, %error, "cannot verify a volume");
@@ -179,9 +179,9 @@ impl JobContext {
         &self,
         volumes: &[String],
         call: &Stream,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         let bundle = self.local.bundle_dirs(volumes, None).await?;
-        let caches = blocking(move || Ok::<_, Failure>(open_caches(&bundle))).await?;
+        let caches = blocking(move || Ok::<_, JobFailure>(open_caches(&bundle))).await?;
         // A call that ends without a response means that there is nothing to wait for.
         if caches.iter().all(Option::is_none) {
             return Ok(());

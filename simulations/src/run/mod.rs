@@ -48,7 +48,7 @@ pub use observers::ObserverFault;
 pub use policies::run_with_policies;
 pub use pools::run_with_pools;
 pub use primary::run_with_primary;
-pub use step::{Step, StepAction};
+pub use step::{RunStep, StepAction};
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,7 +80,7 @@ enum RunnerEvent {
     /// The next fault of this kind is due. The span is the longest pause after it.
     Fault(Kind, Span),
     FollowUp(FollowUp),
-    Step(Box<Step>),
+    Step(Box<RunStep>),
 }
 
 /// How a run is set up.
@@ -245,7 +245,7 @@ impl Run {
     }
 
     /// Schedules each step at its time.
-    pub fn schedule_steps(&mut self, steps: &[Step]) {
+    pub fn schedule_steps(&mut self, steps: &[RunStep]) {
         for step in steps {
             self.plan(At::ZERO + Span::ms(step.at_ms), RunnerEvent::Step(Box::new(step.clone())));
         }

@@ -20,7 +20,7 @@ pub enum StepAction {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Step {
+pub struct RunStep {
     /// Since the start of the run.
     pub at_ms: u64,
     #[serde(rename = "do")]

@@ -13,7 +13,7 @@ use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::run::faults::{Fault, Kind};
 use simulations::run::operators::{Features, OperatorAction, ServiceParams, service};
-use simulations::run::{RunSpec, Step, StepAction};
+use simulations::run::{RunSpec, RunStep, StepAction};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 use simulations::world::requests::BROKEN_IMAGE;
@@ -307,9 +307,9 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
         |service| StepAction::Operator { on: 0, act: OperatorAction::Update { service, tag: 3 } };
     schedule
         .steps
-        .extend((500..506).map(|service| Step { at_ms: 80_000, action: update(service) }));
+        .extend((500..506).map(|service| RunStep { at_ms: 80_000, action: update(service) }));
     let crash = Fault { kind: Kind::Crash, hosts: vec![1], lasts_ms: 30_000, amount: 0 };
-    schedule.steps.push(Step { at_ms: 85_000, action: StepAction::Fault(crash) });
+    schedule.steps.push(RunStep { at_ms: 85_000, action: StepAction::Fault(crash) });
     assert_eq!(schedule.run(false, real()).violations, []);
     for (mutation, texts) in [
         (Mutation::SkipsProbes, &["without an application that accepts requests"][..]),

@@ -9,7 +9,7 @@ use simulations::kernel::time::Span;
 use simulations::models::volumes::NOTHING;
 use simulations::run::operators::kubernetes::{Kind, Kubectl, state, stored_claims};
 use simulations::run::operators::{OperatorAction, service};
-use simulations::run::{RunSpec, Step, StepAction};
+use simulations::run::{RunSpec, RunStep, StepAction};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
 
@@ -55,7 +55,7 @@ fn a_pod_fails_over_as_fast_as_a_replica_of_a_service() {
 fn the_checks_of_the_random_workload_detect_its_mutants() {
     let mut schedule = Schedule::generate(5, &Profile::only(Workload::Kubernetes, 3, 60));
     let kinds = [Kind::ConfigMap, Kind::ConfigMap, Kind::StatefulSet];
-    let step = |(at_ms, kind)| Step {
+    let step = |(at_ms, kind)| RunStep {
         at_ms,
         action: StepAction::Operator { on: 0, act: OperatorAction::Kubectl(apply(kind, 0, 2)) },
     };
@@ -166,7 +166,7 @@ fn the_check_of_pods_detects_a_wrong_order_and_a_replaced_pod() {
     let mut schedule = Schedule::generate(5, &Profile::only(Workload::Kubernetes, 3, 60));
     let objects =
         [(Kind::ConfigMap, 0), (Kind::ConfigMap, 0), (Kind::Deployment, 3), (Kind::StatefulSet, 4)];
-    let step = |(at_ms, (kind, tag))| Step {
+    let step = |(at_ms, (kind, tag))| RunStep {
         at_ms,
         action: StepAction::Operator { on: 0, act: OperatorAction::Kubectl(apply(kind, tag, 2)) },
     };

@@ -5,7 +5,7 @@ use simulations::checks::Invariant;
 use simulations::checks::mutants::Mutation;
 use simulations::run::faults::Kind;
 use simulations::run::operators::OperatorAction;
-use simulations::run::{Step, StepAction};
+use simulations::run::{RunStep, StepAction};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 
 use crate::harness::{assert_mutants_detected, real};
@@ -65,7 +65,7 @@ fn checker_detects_a_restarted_majority_that_takes_fenced_replicas_at_once() {
     let schedule =
         |seed| Schedule::generate(seed, &Profile::only(Workload::ShiftingMajority, 3, 20));
     let restarts = |schedule: &Schedule| {
-        let is_kill = |step: &&Step| matches!(&step.action, StepAction::Fault(fault) if fault.kind == Kind::KillShoal);
+        let is_kill = |step: &&RunStep| matches!(&step.action, StepAction::Fault(fault) if fault.kind == Kind::KillShoal);
         schedule.steps.iter().filter(is_kill).count()
     };
     // The majority changes sides, does so while its witness restarts, or restarts as a whole.

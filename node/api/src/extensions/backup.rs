@@ -17,7 +17,9 @@ use serde_json::json;
 use shoal_core::query::volumes::{ServiceMount, VolumeHost};
 use shoal_model::io::answers::MemberInfo;
 use shoal_model::spec::volumes::{is_partial_copy, refuse_partial_copy};
-use shoal_volumes::admin::{Failure, FailureKind, Incoming, Operation, VolumeAdmin, check_name};
+use shoal_volumes::admin::{
+    AdminFailure, FailureKind, Incoming, Operation, VolumeAdmin, check_name,
+};
 
 use super::volumes::conflict_copy;
 use crate::error::ApiError;
@@ -33,8 +35,8 @@ pub(crate) struct Options {
     error_trailer: bool,
 }
 
-impl From<Failure> for ApiError {
-    fn from(failure: Failure) -> Self {
+impl From<AdminFailure> for ApiError {
+    fn from(failure: AdminFailure) -> Self {
         let status = match failure.kind {
             FailureKind::Invalid => StatusCode::BAD_REQUEST,
             FailureKind::NotFound => StatusCode::NOT_FOUND,

@@ -11,7 +11,7 @@ use http_body_util::BodyExt as _;
 use serde_json::json;
 use shoal_kubernetes::rbac::{self, Policy, Request};
 use shoal_kubernetes::resources::Target;
-use shoal_kubernetes::{Failure, names};
+use shoal_kubernetes::{ApiFailure, names};
 use shoal_system::task::spawn_task;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -26,7 +26,7 @@ pub(super) const MAX_BODY_BYTES: usize = 64 * 1024;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The current accounts, roles and bindings. They are parsed again only after one of them has changed.
-pub(super) async fn load_policy(api: &Api) -> Result<Arc<Policy>, Failure> {
+pub(super) async fn load_policy(api: &Api) -> Result<Arc<Policy>, ApiFailure> {
     let root = api.node.records_digest().await.ok_or_else(store::stopping)?;
     let mut cache = api.policy.lock().await;
     if cache.root != Some(root) {
@@ -46,18 +46,21 @@ pub(super) async fn load_policy(api: &Api) -> Result<Arc<Policy>, Failure> {
 }
 
 /// Checks that the token's task and account still exist.
-pub(super) async fn authenticate(api: &Api, pod: &Pod) -> Result<Arc<Policy>, Failure> {
+pub(super) async fn authenticate(api: &Api, pod: &Pod) -> Result<Arc<Policy>, ApiFailure> {
     if !api.node.runs_task(pod.task).await.ok_or_else(store::stopping)? {
-        return Err(Failure::new(401, "the pod of this token has ended"));
+        return Err(ApiFailure::new(401, "the pod of this token has ended"));
     }
     let policy = load_policy(api).await?;
     if !policy.has_account(&pod.account) {
-        return Err(Failure::new(401, format!("the ServiceAccount {} was deleted", pod.account)));
+        return Err(ApiFailure::new(
+            401,
+            format!("the ServiceAccount {} was deleted", pod.account),
+        ));
     }
     Ok(policy)
 }
 
-pub(super) async fn serve(call: Call, route: Route, pod: &Pod) -> Result<Response, Failure> {
+pub(super) async fn serve(call: Call, route: Route, pod: &Pod) -> Result<Response, ApiFailure> {
     if route.handler == Handler::Review {
         authenticate(&call.api, pod).await?;
         return dispatch(call, route).await;
@@ -107,7 +110,7 @@ fn verb_of(call: &Call, route: Route) -> &'static str {
     }
 }
 
-async fn authorize(api: &Api, pod: &Pod, verb: &str, target: &Target) -> Result<(), Failure> {
+async fn authorize(api: &Api, pod: &Pod, verb: &str, target: &Target) -> Result<(), ApiFailure> {
     let request = Request::new(verb, target);
     if authenticate(api, pod).await?.allows(&pod.account, &request) {
         return Ok(());
@@ -125,7 +128,7 @@ async fn authorize(api: &Api, pod: &Pod, verb: &str, target: &Target) -> Result<
     let text = format!(
         "{resource} is forbidden: User {user:?} cannot {verb} resource {path:?} in API group {group:?} {place}: {reason}"
     );
-    Err(Failure::new(403, text))
+    Err(ApiFailure::new(403, text))
 }
 
 /// Events are computed from tasks, and not stored. A refusal would make programs log errors, or fail.

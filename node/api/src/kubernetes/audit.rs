@@ -11,7 +11,7 @@ use axum::http::StatusCode;
 use serde_json::Value;
 use shoal_kubernetes::json::Json;
 use shoal_kubernetes::resources::Target;
-use shoal_kubernetes::{Failure, names};
+use shoal_kubernetes::{ApiFailure, names};
 use shoal_model::io::command::{Command, DocumentChange};
 use shoal_model::spec::json::name_of;
 
@@ -60,8 +60,8 @@ impl Effect {
     pub(super) async fn apply<T>(
         self,
         api: &Api,
-        change: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+        change: impl Future<Output = Result<T, ApiFailure>>,
+    ) -> Result<T, ApiFailure> {
         api.begin_change().await?;
         let is_named = api.log.as_ref().is_none_or(|log| log.is_about(&self.1));
         let log = if is_named { None } else { self.open_log(api, Audit::Change) };
@@ -89,7 +89,7 @@ pub(super) fn open_dry_run(call: &Call, route: Route) -> Option<Arc<RequestLog>>
     Effect::new(&format!("{} (dry run)", route.verb), &call.target).open_log(&call.api, Audit::Read)
 }
 
-pub(super) async fn finish(log: &RequestLog, result: Result<StatusCode, &Failure>) {
+pub(super) async fn finish(log: &RequestLog, result: Result<StatusCode, &ApiFailure>) {
     let failure = match result {
         Ok(status) => return log.finish(status, None).await,
         Err(failure) => failure,

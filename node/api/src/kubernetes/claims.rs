@@ -5,13 +5,13 @@ use shoal_kubernetes::json::Json;
 use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::stored::Stored;
 use shoal_kubernetes::view::Document;
-use shoal_kubernetes::{Failure, claims, commands};
+use shoal_kubernetes::{ApiFailure, claims, commands};
 use shoal_system::clock::wall_now;
 
 use super::store;
 use crate::state::Api;
 
-async fn load(api: &Api, namespace: &str) -> Result<Vec<Document>, Failure> {
+async fn load(api: &Api, namespace: &str) -> Result<Vec<Document>, ApiFailure> {
     store::documents(api, "persistentvolumeclaims", namespace, "").await
 }
 
@@ -20,7 +20,7 @@ async fn save(
     target: &Target,
     current: Option<&Document>,
     claim: &Stored,
-) -> Result<(), Failure> {
+) -> Result<(), ApiFailure> {
     let put = store::put(api, target, current, claim, None)?;
     store::execute(api, target, commands::change_document(put, false)).await.map(drop)
 }
@@ -30,7 +30,7 @@ pub(super) async fn create_from_templates(
     api: &Api,
     workload: &Value,
     replicas: u64,
-) -> Result<(), Failure> {
+) -> Result<(), ApiFailure> {
     if !workload["spec"]["volumeClaimTemplates"].is_set() {
         return Ok(());
     }
@@ -38,7 +38,7 @@ pub(super) async fn create_from_templates(
     for (target, claim) in claims::find_missing(workload, replicas, &existing)? {
         match save(api, &target, None, &claim).await {
             // Another request has created it.
-            Err(failure) if failure == Failure::outdated(target.resource, &target.name) => {}
+            Err(failure) if failure == ApiFailure::outdated(target.resource, &target.name) => {}
             result => result?,
         }
     }
@@ -50,7 +50,7 @@ pub(super) async fn mark_deleted(
     api: &Api,
     target: &Target,
     claim: &Document,
-) -> Result<(), Failure> {
+) -> Result<(), ApiFailure> {
     match claims::mark_deleted(&claim.stored, wall_now()) {
         Some(marked) => save(api, target, Some(claim), &marked).await,
         None => Ok(()),
@@ -58,7 +58,7 @@ pub(super) async fn mark_deleted(
 }
 
 /// Completes the deletion of the claims that workloads no longer use.
-pub(super) async fn sweep(api: &Api, namespace: &str) -> Result<(), Failure> {
+pub(super) async fn sweep(api: &Api, namespace: &str) -> Result<(), ApiFailure> {
     // The first round removes the volumes, and the second their claims.
     for _ in 0..2 {
         let all = load(api, namespace).await?;

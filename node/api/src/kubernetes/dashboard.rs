@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use shoal_core::query::preview::ServiceAction;
 use shoal_kubernetes::json::Json;
 use shoal_kubernetes::view::Workload;
-use shoal_kubernetes::{Failure, Resource, names};
+use shoal_kubernetes::{ApiFailure, Resource, names};
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::rfc3339;
 use shoal_model::spec::document::Definition;
@@ -18,7 +18,7 @@ use super::store;
 use crate::error::ApiError;
 use crate::state::Api;
 
-fn to_api_error(failure: Failure) -> ApiError {
+fn to_api_error(failure: ApiFailure) -> ApiError {
     let status = StatusCode::from_u16(failure.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     ApiError::new(status, failure.message)
 }

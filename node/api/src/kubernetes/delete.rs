@@ -9,7 +9,7 @@ use shoal_kubernetes::deletion::{self, Deletion};
 use shoal_kubernetes::json::Json;
 use shoal_kubernetes::resources::{Storage, Target};
 use shoal_kubernetes::view::{self, Document, Workload};
-use shoal_kubernetes::{Failure, commands, names};
+use shoal_kubernetes::{ApiFailure, commands, names};
 use shoal_model::io::command::Command;
 
 use super::audit::Effect;
@@ -25,7 +25,7 @@ static EVICTIONS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// The longest wait for a turn, and for this node to see an evicted pod stop.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
+pub(super) async fn serve(call: &Call) -> Result<Response, ApiFailure> {
     let Target { resource, namespace, name, subresource } = &call.target;
     let options = if subresource == "eviction" { &call.body["deleteOptions"] } else { &call.body };
     let policies = [options["propagationPolicy"].text(), call.param("propagationPolicy")];
@@ -33,7 +33,7 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
         && (policies.contains(&"Orphan") || options["orphanDependents"] == true)
     {
         let text = "Forbidden: pods do not outlive their workload. Change the workload in place, or delete it with its pods";
-        return Err(Failure::invalid(resource, name, "propagationPolicy", text));
+        return Err(ApiFailure::invalid(resource, name, "propagationPolicy", text));
     }
     let mut details = json!({ "name": name, "group": resource.group, "kind": resource.plural });
     if !name.is_empty() {
@@ -51,12 +51,12 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
             let target = Target::new(resource, namespace, object.name());
             match store::retry(&target, || delete(call, &target, options)).await {
                 // It has disappeared since it was listed.
-                Err(failure) if failure == Failure::not_found(resource, &target.name) => {}
+                Err(failure) if failure == ApiFailure::not_found(resource, &target.name) => {}
                 result => drop(result?),
             }
         }
     } else {
-        return Err(Failure::new(405, "a collection is deleted only within one namespace"));
+        return Err(ApiFailure::new(405, "a collection is deleted only within one namespace"));
     }
     Ok(json(
         if subresource == "eviction" { 201 } else { 200 },
@@ -65,14 +65,15 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
 }
 
 /// Returns the object, with the uid whose disappearance the client may wait for.
-async fn delete(call: &Call, target: &Target, options: &Value) -> Result<Value, Failure> {
+async fn delete(call: &Call, target: &Target, options: &Value) -> Result<Value, ApiFailure> {
     let api = &call.api;
     let Target { namespace, name, .. } = target;
     let mut turn = None;
     if target.subresource == "eviction" {
         let locked = tokio::time::timeout(EVICTION_TIMEOUT, EVICTIONS.lock()).await;
         turn = Some(
-            locked.map_err(|_| Failure::new(429, "other evictions are in progress: try again"))?,
+            locked
+                .map_err(|_| ApiFailure::new(429, "other evictions are in progress: try again"))?,
         );
     }
     let state = store::load(api, target).await?;
@@ -101,7 +102,7 @@ async fn delete(call: &Call, target: &Target, options: &Value) -> Result<Value, 
                 let seen =
                     tokio::time::timeout(EVICTION_TIMEOUT, await_stop(api, target, &uid)).await;
                 seen.map_err(|_| {
-                    Failure::new(
+                    ApiFailure::new(
                         503,
                         "the pod was evicted, but its host has not reported that it stops",
                     )
@@ -129,7 +130,7 @@ async fn delete(call: &Call, target: &Target, options: &Value) -> Result<Value, 
     Ok(object)
 }
 
-async fn await_stop(api: &Api, target: &Target, uid: &str) -> Result<(), Failure> {
+async fn await_stop(api: &Api, target: &Target, uid: &str) -> Result<(), ApiFailure> {
     loop {
         let pod = view::find(target.resource, &store::load(api, target).await?, &target.name);
         if !pod.is_some_and(|pod| pod["metadata"]["uid"] == uid && deletion::is_healthy(&pod)) {
@@ -139,7 +140,7 @@ async fn await_stop(api: &Api, target: &Target, uid: &str) -> Result<(), Failure
     }
 }
 
-async fn remove_workload(api: &Api, workload: &Workload) -> Result<(), Failure> {
+async fn remove_workload(api: &Api, workload: &Workload) -> Result<(), ApiFailure> {
     let info = &workload.service.info;
     let Some(target) = store::target_of(&workload.stored) else {
         return Ok(());
@@ -153,7 +154,7 @@ async fn remove_workload(api: &Api, workload: &Workload) -> Result<(), Failure> 
     store::execute(api, &target, Command::RemoveService { id: info.id }).await.map(drop)
 }
 
-async fn remove_document(api: &Api, document: &Document) -> Result<(), Failure> {
+async fn remove_document(api: &Api, document: &Document) -> Result<(), ApiFailure> {
     match store::target_of(&document.stored) {
         Some(target) if target.resource.kind == CLAIM => {
             claims::mark_deleted(api, &target, document).await
@@ -166,7 +167,7 @@ async fn remove_document(api: &Api, document: &Document) -> Result<(), Failure> 
 }
 
 /// The namespace is shown while anything is left in it, so a deletion that was interrupted can be repeated.
-async fn delete_namespace(api: &Api, name: &str) -> Result<(), Failure> {
+async fn delete_namespace(api: &Api, name: &str) -> Result<(), ApiFailure> {
     for workload in store::workloads(api, name, |_| true, false).await? {
         remove_workload(api, &workload).await?;
     }

@@ -7,7 +7,7 @@ use axum::response::Response;
 use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
-use shoal_kubernetes::Failure;
+use shoal_kubernetes::ApiFailure;
 use shoal_kubernetes::json::Json;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
@@ -41,7 +41,7 @@ struct Session {
     has_terminal: bool,
 }
 
-pub(super) async fn serve(mut call: Call) -> Result<Response, Failure> {
+pub(super) async fn serve(mut call: Call) -> Result<Response, ApiFailure> {
     let container = Container::of(&call).await?;
     let handshake = Handshake::new(&mut call, &PROTOCOLS)?;
     call.api.begin_change().await?;
@@ -70,7 +70,10 @@ async fn finish(sink: &mut SplitSink<Socket, Message>, status: &Value) -> Option
         .ok()
 }
 
-async fn start(call: &Call, container: Container) -> Result<(Session, Box<dyn Duplex>), Failure> {
+async fn start(
+    call: &Call,
+    container: Container,
+) -> Result<(Session, Box<dyn Duplex>), ApiFailure> {
     let api = call.api.clone();
     let [stdin, stdout, stderr, tty] =
         ["stdin", "stdout", "stderr", "tty"].map(|name| call.params.flag(name));
@@ -165,7 +168,7 @@ impl Session {
         finish(&mut sink, &self.status().await).await
     }
 
-    async fn request(&self, method: Method, operation: &str) -> Result<Response, Failure> {
+    async fn request(&self, method: Method, operation: &str) -> Result<Response, ApiFailure> {
         pod_host::send(
             &self.api,
             self.container.node,
@@ -176,7 +179,7 @@ impl Session {
         .await
     }
 
-    async fn exit_code(&self) -> Result<i64, Failure> {
+    async fn exit_code(&self) -> Result<i64, ApiFailure> {
         if !self.is_exec() {
             return Ok(0);
         }
@@ -198,9 +201,9 @@ impl Session {
 }
 
 /// Polls until the exec has exited, or an inspection that began after [`END_TIMEOUT`] shows that it has not.
-async fn wait_for_exit<F: Future<Output = Result<Value, Failure>>>(
+async fn wait_for_exit<F: Future<Output = Result<Value, ApiFailure>>>(
     inspect: impl Fn() -> F,
-) -> Result<i64, Failure> {
+) -> Result<i64, ApiFailure> {
     let started = Instant::now();
     loop {
         let is_last = started.elapsed() >= END_TIMEOUT;
@@ -212,7 +215,7 @@ async fn wait_for_exit<F: Future<Output = Result<Value, Failure>>>(
             _ => sleep(POLL_INTERVAL).await,
         }
     }
-    Err(Failure::new(503, "the connection to the pod ended before the command did"))
+    Err(ApiFailure::new(503, "the connection to the pod ended before the command did"))
 }
 
 #[cfg(test)]

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
-use shoal_kubernetes::Failure;
+use shoal_kubernetes::ApiFailure;
 
 use crate::state::Api;
 
 const CORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node is live while its core responds, and ready if it also serves objects.
-pub(super) async fn serve(api: &Api, check: &str) -> Result<Response, Failure> {
+pub(super) async fn serve(api: &Api, check: &str) -> Result<Response, ApiFailure> {
     let members = tokio::time::timeout(CORE_TIMEOUT, api.node.members()).await;
     let problem = match members {
         Err(_) => "does not respond to queries",
@@ -19,5 +19,5 @@ pub(super) async fn serve(api: &Api, check: &str) -> Result<Response, Failure> {
         Ok(_) if check != "livez" && api.node.pool().is_some() => "is a restricted host",
         Ok(_) => return Ok("ok".into_response()),
     };
-    Err(Failure::new(503, format!("this node {problem}: use another member")))
+    Err(ApiFailure::new(503, format!("this node {problem}: use another member")))
 }

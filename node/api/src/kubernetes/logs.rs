@@ -5,7 +5,7 @@ use axum::http::{Method, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{TryStreamExt, future};
 use membership::time::Wall;
-use shoal_kubernetes::Failure;
+use shoal_kubernetes::ApiFailure;
 use shoal_kubernetes::view::Location;
 use shoal_model::io::runtime::STOPPING_SUFFIX;
 use shoal_system::clock::wall_now;
@@ -62,15 +62,15 @@ impl Demultiplexer {
     }
 }
 
-pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
+pub(super) async fn serve(call: &Call) -> Result<Response, ApiFailure> {
     let number = |name: &str| {
         let parsed = call.params.get(name).map(str::parse::<u64>).transpose();
-        parsed.map_err(|_| Failure::bad_request(format!("{name} must be a number of 0 or more")))
+        parsed.map_err(|_| ApiFailure::bad_request(format!("{name} must be a number of 0 or more")))
     };
     let since_ms = match call.params.get("sinceTime") {
         Some(text) => {
             shoal_model::rfc3339::to_wall(text)
-                .ok_or_else(|| Failure::bad_request("sinceTime must be a time in RFC 3339"))?
+                .ok_or_else(|| ApiFailure::bad_request("sinceTime must be a time in RFC 3339"))?
                 .0
         }
         None => number("sinceSeconds")?
@@ -133,7 +133,7 @@ async fn read_container(
     location: &Location,
     options: &LogOptions,
     mut allowed: usize,
-) -> Result<Body, Failure> {
+) -> Result<Body, ApiFailure> {
     let container = Container::within(location, call)?;
     let (follow, timestamps) = (options.follow, call.params.flag("timestamps"));
     let tail = options.tail.map_or("all".to_owned(), |lines| lines.to_string());

@@ -36,7 +36,7 @@ use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use shoal_kubernetes::resources::Target;
-use shoal_kubernetes::{Failure, admit, body, discovery};
+use shoal_kubernetes::{ApiFailure, admit, body, discovery};
 use shoal_model::access::role::Role;
 
 use crate::caller::Identity;
@@ -117,7 +117,7 @@ async fn respond(
     path: &[&str],
     target: Option<Target>,
     request: Request,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiFailure> {
     if matches!(api.caller.identity, Identity::Anonymous | Identity::Invited { .. }) {
         return Err(api.caller.lacks("viewer", "this request").into());
     }
@@ -136,17 +136,20 @@ async fn respond(
         if matches!(path, ["openapi", "v2"]) {
             return Ok(().into_response());
         }
-        return Ok(json(200, &discovery::document(path).ok_or_else(|| Failure::unserved(path))?));
+        return Ok(json(
+            200,
+            &discovery::document(path).ok_or_else(|| ApiFailure::unserved(path))?,
+        ));
     };
     if let Some(pool) = api.node.pool() {
-        return Err(Failure::new(
+        return Err(ApiFailure::new(
             403,
             format!("this is a restricted host of pool {pool}: use the address of a member"),
         ));
     }
     let content_type = head.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let body = body::decode(content_type.unwrap_or_default(), &bytes)?;
-    let route = route.ok_or_else(|| Failure::wrong_method(&target.subresource))?;
+    let route = route.ok_or_else(|| ApiFailure::wrong_method(&target.subresource))?;
     if route.handler == Handler::Write && target.name.is_empty() {
         target.name = admit::new_name(target.resource, &body, rand::random())?;
         api.log.iter().for_each(|log| log.set_object(&target.core_name()));
@@ -167,7 +170,7 @@ async fn respond(
     }
     access::authorize(&api.caller, &call.target, route)?;
     if route.is_change() && api.access().is_removed {
-        return Err(Failure::new(
+        return Err(ApiFailure::new(
             503,
             "this node was removed from the cluster: use the address of a member",
         ));
@@ -180,7 +183,7 @@ async fn respond(
 }
 
 /// Runs a request that has been authorised.
-async fn dispatch(call: Call, route: Route) -> Result<Response, Failure> {
+async fn dispatch(call: Call, route: Route) -> Result<Response, ApiFailure> {
     match route.handler {
         Handler::Review => reviews::serve(&call).await,
         Handler::Read if call.params.flag("watch") => watch::serve(call).await,
@@ -212,7 +215,7 @@ fn with_warnings(mut response: Response, warnings: &[String]) -> Response {
     response
 }
 
-impl From<ApiError> for Failure {
+impl From<ApiError> for ApiFailure {
     fn from(error: ApiError) -> Self {
         Self::new(error.status.as_u16(), error.message)
     }

@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use membership::id::NodeId;
 use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
-use shoal_kubernetes::Failure;
+use shoal_kubernetes::ApiFailure;
 use shoal_kubernetes::view::{self, Location};
 use shoal_model::io::command::Command;
 use shoal_model::slot::SlotId;
@@ -45,11 +45,11 @@ pub(super) struct Container {
 
 impl Container {
     /// The container that a request's parameters `container` and `previous` name.
-    pub(super) async fn of(call: &Call) -> Result<Self, Failure> {
+    pub(super) async fn of(call: &Call) -> Result<Self, ApiFailure> {
         Self::within(&locate(call).await?, call)
     }
 
-    pub(super) fn within(location: &Location, call: &Call) -> Result<Self, Failure> {
+    pub(super) fn within(location: &Location, call: &Call) -> Result<Self, ApiFailure> {
         let (spec, _) = location.container(call.param("container"))?;
         let (node, name) = location.run(call.param("container"), call.params.flag("previous"))?;
         Ok(Self {
@@ -61,9 +61,9 @@ impl Container {
     }
 }
 
-pub(super) async fn locate(Call { api, target, .. }: &Call) -> Result<Location, Failure> {
+pub(super) async fn locate(Call { api, target, .. }: &Call) -> Result<Location, ApiFailure> {
     let location = view::locate(&store::load(api, target).await?, &target.name);
-    location.ok_or_else(|| Failure::not_found(target.resource, &target.name))
+    location.ok_or_else(|| ApiFailure::not_found(target.resource, &target.name))
 }
 
 /// Sends a request to a node's engine or, with one of this module's paths, to another node. An error status is an error.
@@ -73,7 +73,7 @@ pub(super) async fn send(
     method: Method,
     path: &str,
     body: Option<Value>,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiFailure> {
     let mut head = Request::new(()).into_parts().0;
     head.method = method;
     let mut request = passthrough::rebuild(head, path, body)?;
@@ -83,7 +83,7 @@ pub(super) async fn send(
     }
     let host = api.node.members().await.into_iter().find(|member| member.id == node);
     let response = match (
-        host.ok_or_else(|| Failure::new(503, "the pod's host has left the cluster"))?,
+        host.ok_or_else(|| ApiFailure::new(503, "the pod's host has left the cluster"))?,
         exec_id,
     ) {
         (host, _) if !host.is_me => containers::forward(api, &host, request).await?,
@@ -101,20 +101,20 @@ pub(super) async fn send(
         .map(|text| if text.starts_with("No such container") { gone.to_owned() } else { text });
     // Clients take a 404 to be about the pod.
     let code = if status.is_client_error() { 400 } else { status.as_u16() };
-    Err(Failure::new(
+    Err(ApiFailure::new(
         code,
         message.unwrap_or_else(|| format!("the pod's host responded with {status}")),
     ))
 }
 
-pub(super) async fn read(response: Response) -> Result<Value, Failure> {
+pub(super) async fn read(response: Response) -> Result<Value, ApiFailure> {
     Ok(read_json(&read_body(response.into_body()).await?)?)
 }
 
-pub(super) async fn upgraded(response: Response) -> Result<Box<dyn Duplex>, Failure> {
+pub(super) async fn upgraded(response: Response) -> Result<Box<dyn Duplex>, ApiFailure> {
     let stream = hyper::upgrade::on(response).await;
     Ok(Box::new(TokioIo::new(stream.map_err(|error| {
-        Failure::new(503, format!("the pod's host opened no stream: {error}"))
+        ApiFailure::new(503, format!("the pod's host opened no stream: {error}"))
     })?)))
 }
 
@@ -123,7 +123,7 @@ async fn is_local(api: &Api, node: NodeId) -> bool {
 }
 
 /// Replaces the task of a slot. Returns false if the node has none.
-pub(super) async fn restart(api: &Api, node: NodeId, slot: SlotId) -> Result<bool, Failure> {
+pub(super) async fn restart(api: &Api, node: NodeId, slot: SlotId) -> Result<bool, ApiFailure> {
     if is_local(api, node).await {
         return Ok(restart_here(api, slot).await?);
     }
@@ -149,7 +149,7 @@ pub(crate) async fn connect(
     node: NodeId,
     container: &str,
     port: u16,
-) -> Result<Box<dyn Duplex>, Failure> {
+) -> Result<Box<dyn Duplex>, ApiFailure> {
     if is_local(api, node).await {
         return Ok(Box::new(connect_here(api, container, port).await?));
     }

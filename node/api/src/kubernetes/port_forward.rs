@@ -11,7 +11,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::SplitStream;
 use futures_util::{SinkExt, StreamExt};
-use shoal_kubernetes::Failure;
+use shoal_kubernetes::ApiFailure;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -32,7 +32,7 @@ const QUEUED_FRAMES: usize = 16;
 /// How long a client may take to close its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn serve(mut call: Call) -> Result<Response, Failure> {
+pub(super) async fn serve(mut call: Call) -> Result<Response, ApiFailure> {
     let container = Container::of(&call).await?;
     let handshake = Handshake::new(&mut call, &[SPDY_PROTOCOL, CHANNEL_PROTOCOL])?;
     let ports = match handshake.protocol {
@@ -69,14 +69,14 @@ pub(super) async fn serve(mut call: Call) -> Result<Response, Failure> {
 }
 
 /// The parameter `ports` is a list with commas, and may be repeated.
-fn parse_ports(query: &str) -> Result<Vec<u16>, Failure> {
+fn parse_ports(query: &str) -> Result<Vec<u16>, ApiFailure> {
     let params: Vec<(String, String)> = serde_urlencoded::from_str(query).unwrap_or_default();
     let lists = params.iter().filter(|(name, _)| name == "ports");
     let ports: Result<Vec<u16>, _> =
         lists.flat_map(|(_, list)| list.split(',')).map(str::parse).collect();
     match ports {
         Ok(ports) if (1..=MAX_PORTS).contains(&ports.len()) && !ports.contains(&0) => Ok(ports),
-        _ => Err(Failure::bad_request(format!("ports must list 1 to {MAX_PORTS} port numbers"))),
+        _ => Err(ApiFailure::bad_request(format!("ports must list 1 to {MAX_PORTS} port numbers"))),
     }
 }
 
@@ -208,7 +208,7 @@ impl Tunnel {
         port: u16,
         mut input: mpsc::Receiver<Bytes>,
         frame: impl Fn(&[u8]) -> Vec<u8>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiFailure> {
         let (mut from_pod, mut to_pod) = tokio::io::split(
             pod_host::connect(&self.api, self.container.node, &self.container.name, port).await?,
         );

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use shoal_kubernetes::json::Json;
 use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::view::{Position, Selection, State};
-use shoal_kubernetes::{Failure, table};
+use shoal_kubernetes::{ApiFailure, table};
 use shoal_system::clock::wall_now;
 
 use super::{Call, access, audit, json, store, versions};
@@ -30,7 +30,7 @@ impl Cursor {
     }
 }
 
-pub(super) async fn serve(call: Call) -> Result<Response, Failure> {
+pub(super) async fn serve(call: Call) -> Result<Response, ApiFailure> {
     let Target { resource, name, .. } = &call.target;
     let selection = selection(&call)?;
     if name.is_empty() {
@@ -40,15 +40,15 @@ pub(super) async fn serve(call: Call) -> Result<Response, Failure> {
     versions::remember_get(&call, &state);
     let object =
         selection.objects(&state, None).find_map(|(_, object)| access::restrict(&call, object?));
-    Ok(json(200, &present(&call, object.ok_or_else(|| Failure::not_found(resource, name))?)))
+    Ok(json(200, &present(&call, object.ok_or_else(|| ApiFailure::not_found(resource, name))?)))
 }
 
-async fn list(call: Call, selection: Selection) -> Result<Response, Failure> {
+async fn list(call: Call, selection: Selection) -> Result<Response, ApiFailure> {
     let limit = match call.param("limit") {
         "" | "0" => usize::MAX,
         text => text
             .parse::<std::num::NonZeroUsize>()
-            .map_err(|_| Failure::bad_request("limit must be a number of 0 or more"))?
+            .map_err(|_| ApiFailure::bad_request("limit must be a number of 0 or more"))?
             .get(),
     };
     let (cursor, state) = open(&call, &selection).await?;
@@ -74,14 +74,15 @@ async fn list(call: Call, selection: Selection) -> Result<Response, Failure> {
 
 /// All pages show the state of the first. If this process does not have that, the list goes on in the current state, and a
 /// watch from its version gets a 410.
-async fn open(call: &Call, selection: &Selection) -> Result<(Cursor, Arc<State>), Failure> {
+async fn open(call: &Call, selection: &Selection) -> Result<(Cursor, Arc<State>), ApiFailure> {
     if call.param("continue").is_empty() {
         let current = load(call, selection).await?;
         let state = versions::recall_replaced(call, selection, &current).unwrap_or(current);
         return Ok((Cursor { version: versions::remember(call, &state), next: None }, state));
     }
-    let cursor = Cursor::decode(call.param("continue"))
-        .ok_or_else(|| Failure::bad_request("continue key is not valid: list again without it"))?;
+    let cursor = Cursor::decode(call.param("continue")).ok_or_else(|| {
+        ApiFailure::bad_request("continue key is not valid: list again without it")
+    })?;
     match versions::recall(call, selection, &cursor.version) {
         Some(state) => Ok((cursor, state)),
         None => Ok((cursor, load(call, selection).await?)),
@@ -112,12 +113,12 @@ async fn write_page(
     writer.finish(&format!("],\"metadata\":{metadata}}}")).await
 }
 
-pub(super) fn selection(call: &Call) -> Result<Selection, Failure> {
+pub(super) fn selection(call: &Call) -> Result<Selection, ApiFailure> {
     Selection::parse(&call.target, call.param("labelSelector"), call.param("fieldSelector"))
 }
 
 /// The state for the selected objects, without those that the caller may not read.
-pub(super) async fn load(call: &Call, selection: &Selection) -> Result<Arc<State>, Failure> {
+pub(super) async fn load(call: &Call, selection: &Selection) -> Result<Arc<State>, ApiFailure> {
     let target = Target { name: selection.name().to_owned(), ..call.target.clone() };
     let mut state = store::load(&call.api, &target).await?;
     state.workloads.retain(|workload| access::may_read(call, workload.stored.object.namespace()));

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use shoal_kubernetes::json::Json;
 use shoal_kubernetes::rbac::{self, Policy, READ_VERBS, Request};
 use shoal_kubernetes::resources::{ALL, Storage, Target};
-use shoal_kubernetes::{Failure, Resource};
+use shoal_kubernetes::{ApiFailure, Resource};
 use shoal_model::access::role::{Permissions, Role};
 use shoal_model::spec::account::Account;
 
@@ -38,7 +38,7 @@ enum Subject<'a> {
     Account { account: Account, policy: Arc<Policy>, ceiling: Permissions },
 }
 
-pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
+pub(super) async fn serve(call: &Call) -> Result<Response, ApiFailure> {
     let subject = match find_account(call)? {
         Some(account) => {
             let ceiling = rbac::ceiling(&account, call.api.caller.permissions.namespaces());
@@ -68,12 +68,12 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
     Ok(json(201, &review))
 }
 
-pub(super) fn refuse_impersonation() -> Failure {
+pub(super) fn refuse_impersonation() -> ApiFailure {
     let text = "impersonation works only in `kubectl auth`, with --as system:serviceaccount:NAMESPACE:NAME, for a user who is a deployer of that namespace";
-    Failure::new(403, text)
+    ApiFailure::new(403, text)
 }
 
-fn find_account(Call { api, head, .. }: &Call) -> Result<Option<Account>, Failure> {
+fn find_account(Call { api, head, .. }: &Call) -> Result<Option<Account>, ApiFailure> {
     let own = api.caller.pod().map(|pod| pod.account.clone());
     let Some(header) = head.headers.get(IMPERSONATE) else { return Ok(own) };
     let name = header.to_str().unwrap_or_default().strip_prefix("system:serviceaccount:");

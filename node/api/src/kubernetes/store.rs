@@ -8,7 +8,7 @@ use shoal_kubernetes::json::Json;
 use shoal_kubernetes::resources::{METRICS, Storage, Target};
 use shoal_kubernetes::stored::Stored;
 use shoal_kubernetes::view::{self, Document, State, Usage, Workload, builtin};
-use shoal_kubernetes::{Failure, Resource, names};
+use shoal_kubernetes::{ApiFailure, Resource, names};
 use shoal_model::io::command::{Command, CommandErrorKind, DocumentChange, Reply};
 use shoal_model::spec::document::Definition;
 use shoal_secrets::credentials::to_pem;
@@ -23,7 +23,7 @@ use crate::state::Api;
 const USAGE_WINDOW: Duration = Duration::from_secs(1);
 
 /// The state for a target's objects. It may hold others too.
-pub(super) async fn load(api: &Api, target: &Target) -> Result<State, Failure> {
+pub(super) async fn load(api: &Api, target: &Target) -> Result<State, ApiFailure> {
     let Target { resource, namespace, name, .. } = target.clone();
     let needs = view::needs(resource);
     let mut state = State { now: wall_now(), ..State::default() };
@@ -69,8 +69,8 @@ fn root_ca(api: &Api) -> Option<String> {
     Some(to_pem("CERTIFICATE", &access.users.authorities().last()?.certificate))
 }
 
-pub(super) fn stopping() -> Failure {
-    Failure::new(503, "this node is stopping: use another node")
+pub(super) fn stopping() -> ApiFailure {
+    ApiFailure::new(503, "this node is stopping: use another node")
 }
 
 pub(super) fn prefix(namespace: &str) -> String {
@@ -83,7 +83,7 @@ pub(super) async fn documents(
     plural: &'static str,
     namespace: &str,
     name: &str,
-) -> Result<Vec<Document>, Failure> {
+) -> Result<Vec<Document>, ApiFailure> {
     let name = name.to_owned();
     let filter = move |document: &str| {
         names::split_document(document).is_some_and(|(_, own_plural, own_name)| {
@@ -94,11 +94,11 @@ pub(super) async fn documents(
 }
 
 /// Decrypts and parses documents.
-pub(super) fn open(api: &Api, found: Vec<DocumentInfo>) -> Result<Vec<Document>, Failure> {
+pub(super) fn open(api: &Api, found: Vec<DocumentInfo>) -> Result<Vec<Document>, ApiFailure> {
     let mut documents = Vec::new();
     for info in found {
         let content = api.node.vault().open(&info.document.name, &info.document.content);
-        let stored = Stored::from_content(&content.map_err(|reason| Failure::new(500, reason))?);
+        let stored = Stored::from_content(&content.map_err(|reason| ApiFailure::new(500, reason))?);
         documents.extend(stored.map(|stored| Document { info, stored }));
     }
     Ok(documents)
@@ -109,7 +109,7 @@ pub(super) async fn workloads(
     namespace: &str,
     filter: impl Fn(&str) -> bool + Send + 'static,
     with_tasks: bool,
-) -> Result<Vec<Workload>, Failure> {
+) -> Result<Vec<Workload>, ApiFailure> {
     let prefix = prefix(namespace);
     let filter: NameFilter = Box::new(move |name| name.starts_with(&prefix) && filter(name));
     let services = api.node.documented_services(filter, with_tasks).await.ok_or_else(stopping)?;
@@ -117,7 +117,7 @@ pub(super) async fn workloads(
 }
 
 /// The namespaces of shoal's, and those that have an object. With a name, others may be missing.
-pub(super) async fn implied_namespaces(api: &Api, name: &str) -> Result<Vec<String>, Failure> {
+pub(super) async fn implied_namespaces(api: &Api, name: &str) -> Result<Vec<String>, ApiFailure> {
     let mut found =
         BTreeSet::from_iter(api.access().namespaces.iter().map(|namespace| namespace.name.clone()));
     found.extend(builtin::NAMESPACES.map(str::to_owned));
@@ -167,24 +167,24 @@ async fn measure_usage(api: &Api, state: &mut State) {
 }
 
 /// Sends a command about the target after the audit entry is written, and returns the core's warnings. A command that
-/// lost against another change fails as [`Failure::outdated`].
+/// lost against another change fails as [`ApiFailure::outdated`].
 pub(super) async fn execute(
     api: &Api,
     target: &Target,
     command: Command,
-) -> Result<Vec<String>, Failure> {
+) -> Result<Vec<String>, ApiFailure> {
     Effect::of_command(&command, target).apply(api, Box::pin(send(api, target, command))).await
 }
 
-async fn send(api: &Api, target: &Target, command: Command) -> Result<Vec<String>, Failure> {
+async fn send(api: &Api, target: &Target, command: Command) -> Result<Vec<String>, ApiFailure> {
     let Target { resource, name, .. } = target;
     match api.node.command(command, api.caller.name()).await {
         Ok(Reply::Done { warnings } | Reply::Created { warnings, .. }) => Ok(warnings),
         Ok(_) => Ok(Vec::new()),
         Err(error) => Err(match error.kind {
-            CommandErrorKind::OutOfSequence => Failure::outdated(resource, name),
+            CommandErrorKind::OutOfSequence => ApiFailure::outdated(resource, name),
             CommandErrorKind::Invalid | CommandErrorKind::NotSupported => {
-                Failure::invalid(resource, name, "spec", error.message)
+                ApiFailure::invalid(resource, name, "spec", error.message)
             }
             _ => ApiError::from(error).into(),
         }),
@@ -198,13 +198,13 @@ pub(super) fn put(
     current: Option<&Document>,
     stored: &Stored,
     definition: Option<Definition>,
-) -> Result<DocumentChange, Failure> {
+) -> Result<DocumentChange, ApiFailure> {
     let name = target.core_name();
     let version = current.map(|document| document.info.document.version());
     let content =
         api.node.vault().seal(&name, &stored.to_content(), target.resource.kind == "Secret");
     let content = content
-        .map_err(|reason| Failure::invalid(target.resource, &target.name, "data", reason))?;
+        .map_err(|reason| ApiFailure::invalid(target.resource, &target.name, "data", reason))?;
     Ok(DocumentChange::Put { name, version, content, definition })
 }
 
@@ -217,12 +217,12 @@ pub(super) fn target_of(stored: &Stored) -> Option<Target> {
 }
 
 /// Repeats an attempt while it loses against other changes. Each attempt must read the state again.
-pub(super) async fn retry<T, F: Future<Output = Result<T, Failure>>>(
+pub(super) async fn retry<T, F: Future<Output = Result<T, ApiFailure>>>(
     target: &Target,
     attempt: impl Fn() -> F,
-) -> Result<T, Failure> {
+) -> Result<T, ApiFailure> {
     const RETRIES: u64 = 6;
-    let outdated = Failure::outdated(target.resource, &target.name);
+    let outdated = ApiFailure::outdated(target.resource, &target.name);
     for round in 0..RETRIES {
         match attempt().await {
             Err(failure) if failure == outdated => {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use shoal_kubernetes::Failure;
+use shoal_kubernetes::ApiFailure;
 use shoal_kubernetes::json::Json;
 use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::view::{self, Selection, State};
@@ -73,7 +73,7 @@ pub(super) fn recall_replaced(
 }
 
 /// Reads the object that a request has written, and keeps the state for a watch from its version.
-pub(super) async fn read_written(call: &Call) -> Result<Option<Value>, Failure> {
+pub(super) async fn read_written(call: &Call) -> Result<Option<Value>, ApiFailure> {
     let Call { api, target, .. } = call;
     let (needs, prefix) = (view::needs(target.resource), store::prefix(&target.namespace));
     let documents = format!("{}_{}/", target.namespace, target.resource.plural);

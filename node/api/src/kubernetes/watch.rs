@@ -12,7 +12,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use serde_json::{Value, json};
-use shoal_kubernetes::Failure;
+use shoal_kubernetes::ApiFailure;
 use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::view::{Event, Selection, State, Steps};
 use shoal_system::task::spawn_task;
@@ -28,10 +28,10 @@ const MAX_REST: Duration = Duration::from_secs(30);
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_DURATION: Duration = Duration::from_secs(3600);
 
-pub(super) async fn serve(call: Call) -> Result<Response, Failure> {
+pub(super) async fn serve(call: Call) -> Result<Response, ApiFailure> {
     let resource = call.target.resource;
     if call.params.get("sendInitialEvents").is_some() {
-        return Err(Failure::invalid(
+        return Err(ApiFailure::invalid(
             resource,
             "",
             "sendInitialEvents",
@@ -45,7 +45,7 @@ pub(super) async fn serve(call: Call) -> Result<Response, Failure> {
     };
     let (sender, mut lines) = mpsc::channel(1);
     spawn_task(async move {
-        let expired = Failure::new(
+        let expired = ApiFailure::new(
             410,
             format!("too old resource version: {}", call.param("resourceVersion")),
         );
@@ -72,7 +72,7 @@ async fn follow(
     selection: &Selection,
     mut known: Option<Arc<State>>,
     sender: &mpsc::Sender<String>,
-) -> Result<String, Failure> {
+) -> Result<String, ApiFailure> {
     let seconds = call.param("timeoutSeconds").parse().ok().filter(|seconds| *seconds > 0);
     let deadline =
         Instant::now() + seconds.map_or(MAX_DURATION, Duration::from_secs).min(MAX_DURATION);
@@ -127,7 +127,7 @@ async fn send_events(
     known: Option<&Arc<State>>,
     update: &Update,
     sender: &mpsc::Sender<String>,
-) -> Result<Duration, Failure> {
+) -> Result<Duration, ApiFailure> {
     let (started, mut blocked) = (Instant::now(), Duration::ZERO);
     audit::record_reads(call, || {
         events(call, selection, known, update).flatten().map(|(_, object)| object)
@@ -136,7 +136,7 @@ async fn send_events(
         if let Some((kind, object)) = found {
             let (line, sending) = (event(kind, &read::present(call, object)), Instant::now());
             if timeout(SEND_TIMEOUT, sender.send(line)).await.is_err() {
-                return Err(Failure::new(410, "the client has stopped reading this watch"));
+                return Err(ApiFailure::new(410, "the client has stopped reading this watch"));
             }
             blocked += sending.elapsed();
         }

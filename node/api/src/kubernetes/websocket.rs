@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use shoal_kubernetes::Failure;
+use shoal_kubernetes::ApiFailure;
 use shoal_system::task::spawn_task;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
@@ -32,7 +32,7 @@ pub(super) struct Handshake {
 
 impl Handshake {
     /// Chooses the first of `protocols` that the client offers.
-    pub(super) fn new(call: &mut Call, protocols: &[&'static str]) -> Result<Self, Failure> {
+    pub(super) fn new(call: &mut Call, protocols: &[&'static str]) -> Result<Self, ApiFailure> {
         let offered = call.head.headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
         let offered = Vec::from_iter(
             offered
@@ -47,7 +47,7 @@ impl Handshake {
         ));
         let extensions = &mut call.head.extensions;
         let Some((protocol, upgrade)) = protocol.zip(extensions.remove()) else {
-            return Err(Failure::bad_request(format!(
+            return Err(ApiFailure::bad_request(format!(
                 "this request needs a WebSocket with the protocol {}: use kubectl 1.31 or later",
                 protocols[0]
             )));

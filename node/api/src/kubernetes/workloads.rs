@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use serde_json::{Value, json};
-use shoal_kubernetes::Failure;
+use shoal_kubernetes::ApiFailure;
 use shoal_kubernetes::admit::{self, Admitted, Change, Validation};
 use shoal_kubernetes::json::Json;
 use shoal_kubernetes::patch::PatchKind;
@@ -32,7 +32,7 @@ pub(super) async fn put(
     current: Option<&Workload>,
     admitted: &mut Admitted,
     mut context: Context,
-) -> Result<DocumentChange, Failure> {
+) -> Result<DocumentChange, ApiFailure> {
     let Call { api, target, .. } = call;
     let current = current.map(|workload| &workload.service);
     let stored_auth = current.and_then(|service| service.auth.clone());
@@ -74,13 +74,13 @@ pub(super) async fn put(
     context.current_spec = current.map(|service| Value::clone(&service.info.spec));
     let Translation::Service(mut spec) = translate::translate(target.resource, admitted, &context)?
     else {
-        return Err(Failure::no_such_path());
+        return Err(ApiFailure::no_such_path());
     };
     let stored = current.map(|service| &service.info);
     admitted.warnings.extend(platforms::restrict(api, &mut spec, stored, &headers).await);
     // The spec is stored as it was translated, because its revision has the id of that template. The id ignores placement.
     service_spec(&mut as_docker_spec(&spec))
-        .map_err(|reason| Failure::invalid(target.resource, &target.name, "spec", reason))?;
+        .map_err(|reason| ApiFailure::invalid(target.resource, &target.name, "spec", reason))?;
     user_images::check(api, &(&spec).into(), stored, &headers).await?;
     if let Some((log, current)) = api.log.as_ref().zip(current) {
         log.set_fields(fields::changed(&current.info.spec, &spec));
@@ -94,7 +94,7 @@ async fn credentials(
     api: &Api,
     admitted: &mut Admitted,
     stored: Option<RegistryAuth>,
-) -> Result<Option<RegistryAuth>, Failure> {
+) -> Result<Option<RegistryAuth>, ApiFailure> {
     let Some((image, secrets)) = translate::pull_secrets(admitted) else { return Ok(None) };
     let mut fallback = None;
     for name in secrets.iter().filter(|name| !name.is_empty()) {
@@ -144,7 +144,7 @@ pub(super) async fn renew_credentials(api: &Api, secret: &Value) -> Vec<String> 
     if ![".dockerconfigjson", ".dockercfg"].iter().any(|key| secret["data"][key].is_string()) {
         return Vec::new();
     }
-    let warn = |subject: &str, failure: Failure| {
+    let warn = |subject: &str, failure: ApiFailure| {
         let reason = failure.message;
         format!("the registry login of {subject} was not renewed: {reason}. Apply the Secret again")
     };
@@ -167,7 +167,7 @@ pub(super) async fn renew_credentials(api: &Api, secret: &Value) -> Vec<String> 
 }
 
 /// Resolves a workload's credentials again if it names the pull Secret. This replaces no task.
-async fn renew(api: &Api, target: &Target, secret: &str) -> Result<(), Failure> {
+async fn renew(api: &Api, target: &Target, secret: &str) -> Result<(), ApiFailure> {
     let Target { resource, name, .. } = target;
     let state = store::load(api, target).await?;
     let Some(Workload { service, .. }) = state.workload(resource.kind, name) else { return Ok(()) };
@@ -185,7 +185,7 @@ async fn renew(api: &Api, target: &Target, secret: &str) -> Result<(), Failure> 
         let info = &service.info;
         api.caller.require_deployer(&info.name)?;
         if is_login_refused(api, info, &admitted, auth.as_ref()).await {
-            return Err(Failure::bad_request(LOGIN_REFUSED));
+            return Err(ApiFailure::bad_request(LOGIN_REFUSED));
         }
         let (spec, auth) = (Value::clone(&info.spec), AuthChange::Set(auth));
         let command = Command::RevertService { id: info.id, version: info.version, spec, auth };

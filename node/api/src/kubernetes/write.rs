@@ -12,14 +12,14 @@ use shoal_kubernetes::patch::PatchKind;
 use shoal_kubernetes::resources::{Storage, Target};
 use shoal_kubernetes::translate::{self, Context, Translation};
 use shoal_kubernetes::view::{self, State, builtin};
-use shoal_kubernetes::{Failure, Resource, commands, names, rbac};
+use shoal_kubernetes::{ApiFailure, Resource, commands, names, rbac};
 use shoal_model::io::command::{Command, DocumentChange};
 use shoal_model::spec::with_replicas;
 
 use super::{Call, claims, json, store, versions, with_warnings, workloads};
 use crate::state::Api;
 
-pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
+pub(super) async fn serve(call: &Call) -> Result<Response, ApiFailure> {
     let change = change_of(call)?;
     let validation = match call.param("fieldValidation") {
         "Strict" => Validation::Strict,
@@ -36,7 +36,7 @@ fn client_name(call: &Call) -> String {
     format!("{:.128}", name.unwrap_or("unknown"))
 }
 
-fn change_of(call: &Call) -> Result<Change, Failure> {
+fn change_of(call: &Call) -> Result<Change, ApiFailure> {
     let body = call.body.clone();
     let content_type = call.header(header::CONTENT_TYPE).split(';').next().unwrap_or_default();
     Ok(match (&call.head.method, content_type.trim().trim_start_matches("application/")) {
@@ -52,13 +52,13 @@ fn change_of(call: &Call) -> Result<Change, Failure> {
                 is_forced: call.params.flag("force"),
             },
             _ => {
-                return Err(Failure::bad_request(
+                return Err(ApiFailure::bad_request(
                     "server-side apply needs a fieldManager of up to 128 bytes",
                 ));
             }
         },
         _ => {
-            return Err(Failure::new(
+            return Err(ApiFailure::new(
                 415,
                 "a patch is a JSON patch, a merge patch, a strategic merge patch or an apply patch",
             ));
@@ -70,7 +70,7 @@ async fn attempt(
     call: &Call,
     change: &Change,
     validation: Validation,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiFailure> {
     let Call { api, target, .. } = call;
     let Target { resource, name, .. } = target;
     resource.require_writable(name)?;
@@ -136,7 +136,7 @@ async fn attempt(
 }
 
 /// Stores the built-in ConfigMap with the current certificate, because tasks read only stored documents.
-async fn store_root_ca(api: &Api, target: &Target) -> Result<(), Failure> {
+async fn store_root_ca(api: &Api, target: &Target) -> Result<(), ApiFailure> {
     let state = store::load(api, target).await?;
     // Without a CA, the pod reports that it waits for the ConfigMap.
     let Some(certificate) = &state.root_ca else { return Ok(()) };
@@ -166,10 +166,10 @@ async fn check_new(
     target: &Target,
     change: &Change,
     state: &State,
-) -> Result<(), Failure> {
+) -> Result<(), ApiFailure> {
     let Target { resource, namespace, name, .. } = target;
     if resource.storage == Storage::Members {
-        return Err(Failure::not_found(resource, name));
+        return Err(ApiFailure::not_found(resource, name));
     }
     if let Some(computed) = view::find(resource, state, name) {
         let owner = &computed["metadata"]["ownerReferences"][0];
@@ -179,14 +179,14 @@ async fn check_new(
             owner["name"].text()
         );
         return Err(match change {
-            Change::Create(_) => Failure::already_exists(resource, name),
-            _ => Failure::invalid(resource, name, "metadata", text),
+            Change::Create(_) => ApiFailure::already_exists(resource, name),
+            _ => ApiFailure::invalid(resource, name, "metadata", text),
         });
     }
     if resource.is_namespaced
         && !store::implied_namespaces(api, namespace).await?.contains(namespace)
     {
-        return Err(Failure::not_found(Resource::known("Namespace"), namespace));
+        return Err(ApiFailure::not_found(Resource::known("Namespace"), namespace));
     }
     Ok(())
 }
@@ -196,7 +196,7 @@ async fn command(
     call: &Call,
     state: &State,
     admitted: &mut Admitted,
-) -> Result<Option<Command>, Failure> {
+) -> Result<Option<Command>, ApiFailure> {
     let Call { api, target, .. } = call;
     let Target { resource, name, .. } = target;
     if let Some(member) = state
@@ -217,7 +217,7 @@ async fn command(
         && view::find(resource, state, name).is_some()
     {
         let text = "Forbidden: this Service stands for the API, and cannot be changed";
-        return Err(Failure::invalid(resource, name, "metadata.name", text));
+        return Err(ApiFailure::invalid(resource, name, "metadata.name", text));
     }
     let network = if translate::needs_network(resource) {
         network(call).await?
@@ -236,7 +236,7 @@ async fn command(
         };
         if view::requests_address(definition.as_ref(), current) {
             let text = "Forbidden: shoal chooses the address. Omit it, and use the Service's name";
-            return Err(Failure::invalid(resource, name, "spec.clusterIP", text));
+            return Err(ApiFailure::invalid(resource, name, "spec.clusterIP", text));
         }
         store::put(api, target, current, &admitted.stored, definition)?
     };
@@ -244,7 +244,7 @@ async fn command(
 }
 
 /// The network of the target's namespace. It is created on first use, except in a dry run.
-async fn network(call: &Call) -> Result<Option<NetworkId>, Failure> {
+async fn network(call: &Call) -> Result<Option<NetworkId>, ApiFailure> {
     let Call { api, target, .. } = call;
     let name = names::network(
         api.access().namespaces.owner(&target.namespace).map(|owner| owner.name.as_str()),
@@ -257,23 +257,23 @@ async fn network(call: &Call) -> Result<Option<NetworkId>, Failure> {
     // Another request may have created it.
     match api.node.find_network(&name).await {
         Some(id) => Ok(Some(id)),
-        None => {
-            Err(created.err().unwrap_or_else(|| Failure::outdated(target.resource, &target.name)))
-        }
+        None => Err(created
+            .err()
+            .unwrap_or_else(|| ApiFailure::outdated(target.resource, &target.name))),
     }
 }
 
 /// The subresource `scale`. It changes nothing but the replica count, so it needs no translation.
-pub(super) async fn scale(call: &Call) -> Result<Response, Failure> {
+pub(super) async fn scale(call: &Call) -> Result<Response, ApiFailure> {
     let scale = store::retry(&call.target, || attempt_to_scale(call)).await?;
     Ok(json(200, &scale))
 }
 
-async fn attempt_to_scale(call: &Call) -> Result<Value, Failure> {
+async fn attempt_to_scale(call: &Call) -> Result<Value, ApiFailure> {
     let Call { api, target, .. } = call;
     let state = store::load(api, target).await?;
     let workload = state.workload(target.resource.kind, &target.name);
-    let workload = workload.ok_or_else(|| Failure::not_found(target.resource, &target.name))?;
+    let workload = workload.ok_or_else(|| ApiFailure::not_found(target.resource, &target.name))?;
     let mut scale = view::scale(workload);
     let service = &workload.service;
     if call.head.method == Method::GET {

@@ -5,7 +5,7 @@ use membership::time::Millis;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::Failure;
+use super::SendFailure;
 
 /// It has no `Debug`, because the token is a credential.
 pub(super) struct Bot {
@@ -51,7 +51,11 @@ impl Bot {
     }
 
     /// Only `"ok": true` counts as a delivery, whatever the status is.
-    pub(super) fn check_response(&self, status: StatusCode, body: &[u8]) -> Result<(), Failure> {
+    pub(super) fn check_response(
+        &self,
+        status: StatusCode,
+        body: &[u8],
+    ) -> Result<(), SendFailure> {
         let response: Value = serde_json::from_slice(body).unwrap_or_default();
         let Some(is_ok) = response["ok"].as_bool() else {
             return Err(
@@ -68,7 +72,7 @@ impl Bot {
             reason +=
                 &format!("; the group has moved, so add the target again with chat_id={chat}");
         }
-        let mut failure = Failure::from(reason);
+        let mut failure = SendFailure::from(reason);
         failure.error.retry_after =
             Millis::from_secs(parameters["retry_after"].as_u64().unwrap_or(0));
         let description = response["description"].as_str().unwrap_or_default();
@@ -112,7 +116,7 @@ mod tests {
 
         let parameters = json!({ "retry_after": 35, "migrate_to_chat_id": -1_002 });
         let body = json!({ "ok": false, "error_code": 429, "description": PATH, "parameters": parameters });
-        let Failure { error, response } = check(&body.to_string()).unwrap_err();
+        let SendFailure { error, response } = check(&body.to_string()).unwrap_err();
         assert_eq!(error.retry_after, Millis::from_secs(35));
         assert!(error.reason.contains("429") && error.reason.ends_with("=-1002"), "{error:?}");
         assert_eq!(response, "/bot12:REDACTED/sendMessage");

@@ -21,7 +21,7 @@ const DELETED: &str = "shoal-deleted=";
 
 /// The fields of `restic snapshots --json` that all versions have.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub(super) struct Snapshot {
+pub(super) struct ResticSnapshot {
     pub(super) id: String,
     pub(super) tags: Option<Vec<String>>,
     pub(super) paths: Option<Vec<PathBuf>>,
@@ -39,7 +39,7 @@ pub(super) fn tombstone_tag(name: &str) -> String {
     format!("{DELETED}{name}")
 }
 
-impl Snapshot {
+impl ResticSnapshot {
     fn values<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
         self.tags.iter().flatten().filter_map(move |tag| tag.strip_prefix(key))
     }
@@ -63,7 +63,7 @@ impl Snapshot {
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     /// The latest version of each object that has no tombstone.
-    pub(super) objects: BTreeMap<String, Snapshot>,
+    pub(super) objects: BTreeMap<String, ResticSnapshot>,
     /// The snapshots that can be removed in any order without changing `objects`. It never has one of another program.
     pub(super) garbage: BTreeSet<String>,
     /// The snapshots that exist, but that restic could not load.
@@ -71,9 +71,9 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    pub(super) fn new(snapshots: &[Snapshot]) -> Self {
+    pub(super) fn new(snapshots: &[ResticSnapshot]) -> Self {
         let deleted = BTreeSet::from_iter(snapshots.iter().flat_map(|one| one.values(DELETED)));
-        let mut versions = BTreeMap::<&str, Vec<&Snapshot>>::new();
+        let mut versions = BTreeMap::<&str, Vec<&ResticSnapshot>>::new();
         for snapshot in snapshots {
             if let Some(name) = snapshot.values(OBJECT).next() {
                 versions.entry(name).or_default().push(snapshot);
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn removing_any_part_of_the_garbage_changes_no_object() {
-        let snapshots: Vec<Snapshot> = serde_json::from_str(SNAPSHOTS).unwrap();
+        let snapshots: Vec<ResticSnapshot> = serde_json::from_str(SNAPSHOTS).unwrap();
         let garbage = Vec::from_iter(Catalog::new(&snapshots).garbage);
         assert_eq!(garbage, ["deleted", "old", "spent"]);
         for subset in 0..8 {

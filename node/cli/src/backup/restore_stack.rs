@@ -83,7 +83,7 @@ pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {
 }
 
 /// A stack in one backup of the cluster state.
-struct Snapshot<'a> {
+struct BackedUpStack<'a> {
     backup: &'a Manifest,
     saved: SavedStack,
     /// The key of its secrets.
@@ -261,7 +261,7 @@ fn describe_operation(
 
 impl Restore<'_> {
     /// Finds the state that was saved right after the stack's latest data, so that its images and secrets fit that data.
-    async fn find_snapshot<'l>(&self, listing: &'l Listing) -> Result<Snapshot<'l>, Failure> {
+    async fn find_snapshot<'l>(&self, listing: &'l Listing) -> Result<BackedUpStack<'l>, Failure> {
         let Request { stack, at, .. } = self.request;
         let latest = listing.matching_state(at);
         let latest = latest.ok_or_else(|| source::no_backup(StreamKind::State, "", at))?;
@@ -292,7 +292,7 @@ impl Restore<'_> {
         Ok(snapshot)
     }
 
-    async fn read_snapshot<'l>(&self, backup: &'l Manifest) -> Result<Snapshot<'l>, Failure> {
+    async fn read_snapshot<'l>(&self, backup: &'l Manifest) -> Result<BackedUpStack<'l>, Failure> {
         fn unreadable(error: &dyn std::fmt::Display) -> Failure {
             Failure::failed(format!("cannot read the cluster state: {error}. Nothing was changed"))
         }
@@ -311,7 +311,7 @@ impl Restore<'_> {
             response => response?,
         };
         let saved = serde_json::from_slice(&response).map_err(|error| unreadable(&error))?;
-        Ok(Snapshot { backup, saved, vault: Vault::new(&Zeroizing::new(token.secrets_key())) })
+        Ok(BackedUpStack { backup, saved, vault: Vault::new(&Zeroizing::new(token.secrets_key())) })
     }
 
     async fn read_cluster(&self, definition: &Definition) -> Result<Cluster, Failure> {
@@ -395,7 +395,7 @@ impl Restore<'_> {
 
     async fn execute(
         &self,
-        snapshot: &Snapshot<'_>,
+        snapshot: &BackedUpStack<'_>,
         plan: &Plan<'_>,
         cluster: &Cluster,
         tracker: Tracker,
@@ -448,7 +448,7 @@ impl Restore<'_> {
     /// Creates the networks, secrets and configs, and the services that can exist without replicas.
     async fn create_stopped(
         &self,
-        snapshot: &Snapshot<'_>,
+        snapshot: &BackedUpStack<'_>,
         plan: &Plan<'_>,
         asset_ids: &mut BTreeMap<(AssetKind, String), String>,
     ) -> Outcome {

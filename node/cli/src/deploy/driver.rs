@@ -6,7 +6,7 @@ use futures_util::future::LocalBoxFuture;
 use membership::time::{self, Millis};
 use shoal_model::io::answers::describe_check_output;
 use shoal_model::io::progress::{ServiceProgress, TaskFailure};
-use shoal_release::{Action, Options, Rollout, Step, Timeout, Verdict, WriteError};
+use shoal_release::{Action, DeployStep, Options, Rollout, Timeout, Verdict, WriteError};
 use tokio::time::sleep;
 
 use super::progress::Display;
@@ -58,7 +58,7 @@ impl Driver<'_> {
     /// The first signal interrupts the rollout between two writes, and the second ends this call.
     pub(super) async fn run(
         &self,
-        steps: Vec<Step>,
+        steps: Vec<DeployStep>,
         options: Options,
     ) -> Result<Finished, Failure> {
         tokio::select! {
@@ -70,7 +70,7 @@ impl Driver<'_> {
         }
     }
 
-    async fn drive(&self, steps: Vec<Step>, options: Options) -> Result<Finished, Failure> {
+    async fn drive(&self, steps: Vec<DeployStep>, options: Options) -> Result<Finished, Failure> {
         let (mut is_interrupted, mut has_just_removed) = (false, false);
         let started = Instant::now();
         let now = || time::Instant(started.elapsed().as_millis() as u64);
@@ -106,8 +106,9 @@ impl Driver<'_> {
                 drop(display);
                 if let Some((service, task)) = rollout.failed_task() {
                     self.show_log(service, task).await;
-                } else if let Verdict::Failed(shoal_release::Failure {
-                    service: Some(service), ..
+                } else if let Verdict::Failed(shoal_release::DeployFailure {
+                    service: Some(service),
+                    ..
                 }) = &verdict
                     && code == Code::NotConverged
                     && let Some(task) = self.find_unready_task(service).await

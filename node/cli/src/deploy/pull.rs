@@ -3,7 +3,7 @@
 use clap::Args;
 use futures_util::FutureExt;
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_release::{Action, Change, Step, Verdict};
+use shoal_release::{Action, Change, DeployStep, Verdict};
 
 use super::attempts::LastAttempt;
 use super::driver::{self, Driver, Finished};
@@ -73,7 +73,7 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
     };
     let path = format!("/shoal/v1/services/{}/progress", service.id);
     let driver = Driver { client, path, is_quiet: flags.wait.quiet, write: &write };
-    let step = Step::new(&SubmittedSpec::of(spec), Change::Update, true, false);
+    let step = DeployStep::new(&SubmittedSpec::of(spec), Change::Update, true, false);
     let options = driver::options_of(&flags.wait);
     let finished = driver.run(vec![step], options).await;
     match finished.map_err(|failure| {

@@ -193,7 +193,7 @@ impl Release {
     }
 }
 
-pub(super) fn describe_failure(failure: &shoal_release::Failure) -> String {
+pub(super) fn describe_failure(failure: &shoal_release::DeployFailure) -> String {
     let mut lines = vec![escape::line(&failure.summary())];
     for (title, names) in [
         ("Went back", &failure.went_back),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use shoal_compose::Service;
 use shoal_compose::data::{is_replicated, needs_place_of, share_port};
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_release::{Change, Step, Work, wait_for_migrations};
+use shoal_release::{Change, DeployStep, Work, wait_for_migrations};
 
 use super::plan::{Plan, Purpose};
 
@@ -34,9 +34,9 @@ fn find_circular_dependencies(plan: &Plan, service: &Service) -> BTreeSet<String
     circular.map(|other| other.name.clone()).collect()
 }
 
-pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
+pub(super) fn steps_of(plan: &Plan) -> Vec<DeployStep> {
     let stored = |name: &str| SubmittedSpec::of(plan.cluster.spec_of(name));
-    let mut steps: Vec<Step> = Vec::new();
+    let mut steps: Vec<DeployStep> = Vec::new();
     for (service, change) in plan.stack.services.iter().zip(&plan.changes.services) {
         let kind = match change.version {
             None => Change::Create,
@@ -44,7 +44,7 @@ pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
             Some(_) => Change::Keep,
         };
         let spec = service.fields();
-        let mut step = Step::new(&spec, kind, change.starts_tasks, change.runs_predeploy);
+        let mut step = DeployStep::new(&spec, kind, change.starts_tasks, change.runs_predeploy);
         // An interrupted deploy has left its predeploy job running, and the services with that image must still wait for it.
         if step.work != Work::Migration
             && plan.purpose != Purpose::Rollback
@@ -80,7 +80,7 @@ pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
             }
         }
         let change = if successors.is_empty() { Change::Remove } else { Change::RemoveFirst };
-        steps.push(Step { successors, ..Step::new(&old, change, false, false) });
+        steps.push(DeployStep { successors, ..DeployStep::new(&old, change, false, false) });
     }
     steps
 }

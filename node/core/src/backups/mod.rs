@@ -32,7 +32,7 @@ pub use self::lineage::Lineage;
 pub use self::series::CLUSTER_SERIES;
 use self::series::{Series, possible_series};
 pub use self::stored::BackupTarget;
-use self::stored::{Attempt, Failure, Progress, Success};
+use self::stored::{Attempt, BackupFailure, Progress, Success};
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
@@ -293,7 +293,7 @@ impl Progress {
                 let count = earlier.map_or(1, |failure| failure.count.saturating_add(1));
                 (
                     self.success.clone(),
-                    Some(Failure { attempt, ended, count, error: shorten(error) }),
+                    Some(BackupFailure { attempt, ended, count, error: shorten(error) }),
                 )
             }
         };

@@ -93,7 +93,7 @@ pub(crate) struct Progress {
     pub running: Option<Attempt>,
     pub success: Option<Success>,
     /// Cleared by a success.
-    pub failure: Option<Failure>,
+    pub failure: Option<BackupFailure>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,7 +120,7 @@ pub(crate) struct Success {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Failure {
+pub(crate) struct BackupFailure {
     pub attempt: Attempt,
     pub ended: Wall,
     /// The number of failures since the last success or request.

@@ -19,7 +19,7 @@ use shoal_model::rfc3339::with_seconds;
 use shoal_model::units::format_size;
 
 use super::series::Series;
-use super::stored::{Attempt, Failure};
+use super::stored::{Attempt, BackupFailure};
 use crate::view::View;
 
 /// The delay after the first failure. It doubles with each further one.
@@ -62,7 +62,7 @@ impl Series<'_> {
     }
 
     /// A new request ends the backoff.
-    fn current_failure(&self) -> Option<&Failure> {
+    fn current_failure(&self) -> Option<&BackupFailure> {
         self.progress.failure.as_ref().filter(|failure| failure.attempt.request >= self.request)
     }
 
@@ -187,7 +187,7 @@ impl Series<'_> {
         if let (SeriesState::Blocked, Err(reason)) = (state, self.eligible_hosts(view)) {
             return Some(SeriesProblem::new("cannot be taken", reason));
         }
-        if let Some(Failure { attempt, error, .. }) = &self.progress.failure {
+        if let Some(BackupFailure { attempt, error, .. }) = &self.progress.failure {
             let host = view.node_name(attempt.host);
             return Some(SeriesProblem::new(
                 format!("failed on {host}, and will be retried"),

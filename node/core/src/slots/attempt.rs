@@ -8,14 +8,14 @@ use crate::slots::context::Condition::{
     Permitted, RejectedCompletion, StoppedByShutdown,
 };
 use crate::slots::context::{SlotContext, next_recheck};
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::strategies::prepare_to_recreate;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::OwnSlot;
 
 /// Reopens a completed slot if the template has changed, or if the restart policy no longer treats its outcome as
 /// final.
-pub(super) fn reopen(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
+pub(super) fn reopen(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<SlotStep> {
     let Some(outcome) = &own_slot.outcome else { return Vec::new() };
     let spec = cx.spec;
     let restart = cx.spec.restart;
@@ -23,15 +23,15 @@ pub(super) fn reopen(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
         spec.mode.is_job() || restart.max_attempts > 0 || restart.is_final(outcome.state);
     let should_reopen =
         if outcome.template == spec.template { !is_final } else { cx.is(Permitted) };
-    Vec::from_iter(should_reopen.then_some(Step::Edit(SlotEdit::Reopen)))
+    Vec::from_iter(should_reopen.then_some(SlotStep::Edit(SlotEdit::Reopen)))
 }
 
 /// Decides what happens to a slot that this node claims, and that has neither a current task nor a final outcome.
-pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
+pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<SlotStep> {
     let spec = cx.spec;
     if own_slot.handing_over {
         // The slot is about to be released. It only waits for the tasks that share its volume to stop.
-        return vec![Step::Edit(SlotEdit::WaitUntil(next_recheck(cx.at)))];
+        return vec![SlotStep::Edit(SlotEdit::WaitUntil(next_recheck(cx.at)))];
     }
     if let Some(steps) = prepare_to_recreate(cx, own_slot) {
         return steps;
@@ -43,7 +43,7 @@ pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
         own_slot.next.as_ref().is_some_and(|next| next.task_spec.template == spec.template);
     if has_current_successor && !(cx.is(Permitted) && cx.is(Held)) {
         // The old task exited by itself while its successor was being prepared.
-        return vec![Step::Edit(SlotEdit::PromoteNext)];
+        return vec![SlotStep::Edit(SlotEdit::PromoteNext)];
     }
     // Keep `last` until there is a new attempt. Without either, the slot would have no claim: the coordinator would
     // count it as done, and another node would take it.
@@ -52,16 +52,16 @@ pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
     let is_updated =
         !is_held && own_slot.last.as_ref().is_some_and(|last| last.template != spec.template);
     let mut steps =
-        Vec::from_iter(is_updated.then_some(Step::Edit(SlotEdit::ForgetFailures(cx.at))));
+        Vec::from_iter(is_updated.then_some(SlotStep::Edit(SlotEdit::ForgetFailures(cx.at))));
     // Failures of the old template must not delay the first attempt of a new one.
     let is_backing_off = !is_updated && cx.at < own_slot.not_before;
     if own_slot.waits_for.is_some() || is_backing_off {
         return steps;
     }
     if spec.runs_once() {
-        steps.push(Step::SyncCompletions);
+        steps.push(SlotStep::SyncCompletions);
     }
-    let wait = Step::Edit(SlotEdit::WaitUntil(next_recheck(cx.at)));
+    let wait = SlotStep::Edit(SlotEdit::WaitUntil(next_recheck(cx.at)));
     let failures = if is_updated { 0 } else { own_slot.failures };
     let may_repeat_finished_work =
         spec.runs_once() && cx.is(MayMissCompletions) || is_held && cx.is(FallbackFinished);
@@ -73,9 +73,9 @@ pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
         steps.push(wait);
     } else if let Some(reason) = give_up_reason(cx, failures) {
         steps.extend([
-            Step::GiveUp { failures: failures + 1 },
-            Step::Release(reason),
-            Step::Requeue,
+            SlotStep::GiveUp { failures: failures + 1 },
+            SlotStep::Release(reason),
+            SlotStep::Requeue,
         ]);
     } else if cx.is(Leaving) && cx.is(HasStopHook) && !spec.is_member_group {
         // The host's shutdown would stop a new task without its hook.
@@ -83,12 +83,12 @@ pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
     } else if !cx.lacks_capacity() {
         if own_slot.recovered {
             // An earlier process may have claimed the slot again since, so the attempt needs a new epoch.
-            steps.extend([Step::Edit(SlotEdit::Reclaimed), Step::Claim { replaces: None }]);
+            steps.extend([SlotStep::Edit(SlotEdit::Reclaimed), SlotStep::Claim { replaces: None }]);
         }
-        steps.push(if is_held { Step::AttemptFallback } else { Step::Attempt });
+        steps.push(if is_held { SlotStep::AttemptFallback } else { SlotStep::Attempt });
     } else if cx.is(NoCapacityAfterStops(spec.reservation)) {
         // Slots adopted after a restart, or claimed when the spec reserved less, may exceed this node's capacity.
-        steps.extend([Step::Release(Stop::NoCapacity), Step::Requeue]);
+        steps.extend([SlotStep::Release(Stop::NoCapacity), SlotStep::Requeue]);
     } else {
         steps.push(wait);
     }

@@ -15,7 +15,7 @@ use crate::env::Env;
 use crate::slots::Reconciler;
 use crate::slots::context::{RECHECK_DELAY, ServicePass, next_recheck};
 use crate::slots::reconcile::others_could_run;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::{OwnSlot, TaskRun};
@@ -52,12 +52,12 @@ pub(super) fn must_stop(owner: Owner, is_superseded: bool) -> bool {
 }
 
 /// Permanently stops the slot's tasks on this host. The claim is released once they are gone.
-pub(super) fn depart(own_slot: &OwnSlot, reason: &Stop) -> Vec<Step> {
+pub(super) fn depart(own_slot: &OwnSlot, reason: &Stop) -> Vec<SlotStep> {
     if own_slot.handing_over {
         return Vec::new();
     }
-    let stop = [Step::StopNext(reason.clone()), Step::Stop(reason.clone())];
-    stop.into_iter().chain([Step::Edit(SlotEdit::HandOver), Step::Requeue]).collect()
+    let stop = [SlotStep::StopNext(reason.clone()), SlotStep::Stop(reason.clone())];
+    stop.into_iter().chain([SlotStep::Edit(SlotEdit::HandOver), SlotStep::Requeue]).collect()
 }
 
 impl Reconciler<'_> {
@@ -93,11 +93,11 @@ impl Reconciler<'_> {
             // The slot has not completed, so it will run again wherever the volume goes.
             None => depart(own_slot, &reason),
             // The claim is the only evidence of finished work until the record exists.
-            Some(_) if service.ended().contains(slot_id.slot) => vec![Step::Retire],
+            Some(_) if service.ended().contains(slot_id.slot) => vec![SlotStep::Retire],
             Some(end) if spec.mode.is_job() || spec.restart.is_final(end.state) => {
                 vec![cx.recheck_soon()]
             }
-            Some(_) => vec![Step::Release(reason.clone())],
+            Some(_) => vec![SlotStep::Release(reason.clone())],
         });
     }
 
@@ -140,7 +140,7 @@ impl Reconciler<'_> {
         let may_record =
             !has_container || self.volumes.is_leased(&self.env.view, bundle, pass.spec, pass.now);
         if has_outdated_epoch && may_record && (latest_term.writer == self.env.me || is_joined) {
-            self.apply_step(Step::Claim { replaces: None }, pass, slot_id);
+            self.apply_step(SlotStep::Claim { replaces: None }, pass, slot_id);
         }
         if let Some(reason) = reason_to_move(self.env, pass, slot_id, bundle) {
             let has_images = self.preload_on_successor(pass, slot_id);

@@ -16,7 +16,7 @@ use crate::slots::context::Condition::{
     OthersClaim,
 };
 use crate::slots::context::{ServicePass, SlotContext};
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::takeover::must_release;
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
@@ -46,7 +46,7 @@ pub(super) fn resolve_conflict(
     cx: &SlotContext,
     own_slot: &OwnSlot,
     rival: Option<Rival>,
-) -> Vec<Step> {
+) -> Vec<SlotStep> {
     // A completed job slot takes precedence over any other attempt.
     if cx.spec.mode.is_job() && own_slot.outcome.is_some() {
         return Vec::new();
@@ -61,21 +61,21 @@ pub(super) fn resolve_conflict(
             own_slot.replaces.is_some() && (own_slot.is_ready() || !cx.is(OthersClaim));
         let mut steps = Vec::new();
         if is_replacement_done {
-            steps.push(Step::Edit(SlotEdit::ClearReplaces));
+            steps.push(SlotStep::Edit(SlotEdit::ClearReplaces));
         }
         if own_slot.rebalances && !cx.is(OthersClaim) {
-            steps.push(Step::Edit(SlotEdit::Rebalances(false)));
+            steps.push(SlotStep::Edit(SlotEdit::Rebalances(false)));
         }
         return steps;
     };
     // The record of a replicated volume decides which of its writers stays.
     if rival.was_cut_off && own_slot.is_ready() && cx.spec.replication.is_none() {
-        return vec![Step::Claim { replaces: None }, Step::Requeue];
+        return vec![SlotStep::Claim { replaces: None }, SlotStep::Requeue];
     }
     // The rival's claim may predate this node's freeze or the rival's outage. Do not stop a ready task until the claim
     // has been refreshed.
     if own_slot.is_ready() && (cx.is(InInitialSync) || rival.stale_until.is_some()) {
-        return Vec::from_iter(rival.stale_until.map(Step::RecheckAt));
+        return Vec::from_iter(rival.stale_until.map(SlotStep::RecheckAt));
     }
     // Nothing runs on the rival, and its claim will be the weaker one once it is updated.
     let is_current =
@@ -96,11 +96,11 @@ pub(super) fn resolve_conflict(
         if !has_failed {
             return steps;
         }
-        steps.push(Step::GiveUp { failures: own_slot.failures });
+        steps.push(SlotStep::GiveUp { failures: own_slot.failures });
     }
     // Back off even if the task was never ready, because two nodes that keep taking the slot from each other may never
     // get that far.
-    steps.extend([Step::Yield, Step::Release(rival.reason)]);
+    steps.extend([SlotStep::Yield, SlotStep::Release(rival.reason)]);
     steps
 }
 

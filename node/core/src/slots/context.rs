@@ -19,7 +19,7 @@ use crate::slots::fallback::has_finished_fallback;
 use crate::slots::misplaced::is_forbidden;
 use crate::slots::reconcile::{may_run_elsewhere, others_could_run};
 use crate::slots::start_order::unmet_dependency;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::strategies::has_new_task;
 use crate::slots::takeover::{has_dependencies, must_release, replacements_in_progress};
 use crate::tasks::own_slot::OwnSlot;
@@ -123,8 +123,8 @@ impl SlotContext<'_> {
         self.is(Condition::NoCapacity(self.spec.reservation))
     }
 
-    pub(super) fn recheck_soon(&self) -> Step {
-        Step::RecheckAt(next_recheck(self.at))
+    pub(super) fn recheck_soon(&self) -> SlotStep {
+        SlotStep::RecheckAt(next_recheck(self.at))
     }
 }
 
@@ -142,7 +142,7 @@ impl Reconciler<'_> {
         &mut self,
         pass: ServicePass,
         slot_id: SlotId,
-        decision: impl FnOnce(&Self, &SlotContext) -> Vec<Step>,
+        decision: impl FnOnce(&Self, &SlotContext) -> Vec<SlotStep>,
     ) -> bool {
         let evaluate = |condition| self.evaluate_condition(condition, pass, slot_id);
         let cx = SlotContext {
@@ -164,7 +164,7 @@ impl Reconciler<'_> {
         &mut self,
         pass: ServicePass,
         slot_id: SlotId,
-        decision: impl FnOnce(&SlotContext, &OwnSlot) -> Vec<Step>,
+        decision: impl FnOnce(&SlotContext, &OwnSlot) -> Vec<SlotStep>,
     ) {
         self.decide(pass, slot_id, |reconciler, cx| {
             reconciler

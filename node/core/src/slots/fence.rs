@@ -11,7 +11,7 @@ use shoal_model::timing::FenceTimeouts;
 
 use crate::slots::Reconciler;
 use crate::slots::context::{ServicePass, SlotContext};
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::takeover::has_confirmed_majority;
 
 /// The state of a node that reaches at most half of the members.
@@ -48,16 +48,16 @@ fn timeout_after_start(timeouts: FenceTimeouts) -> Millis {
     Millis(timeouts.fence_after.0 / 2)
 }
 
-pub(super) fn fence(cx: &SlotContext, minority: Minority) -> Vec<Step> {
+pub(super) fn fence(cx: &SlotContext, minority: Minority) -> Vec<SlotStep> {
     if cx.spec.partition != Partition::Fenced {
         return Vec::new();
     }
     let Minority { alive, all, .. } = minority;
     let stop_at = minority.stop_at();
     if cx.at < stop_at {
-        return vec![Step::RecheckAt(stop_at)];
+        return vec![SlotStep::RecheckAt(stop_at)];
     }
-    vec![Step::ReleaseAll(Stop::Fenced { alive, all })]
+    vec![SlotStep::ReleaseAll(Stop::Fenced { alive, all })]
 }
 
 impl Reconciler<'_> {

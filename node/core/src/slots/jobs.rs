@@ -36,7 +36,7 @@ use crate::slots::Reconciler;
 use crate::slots::context::{Condition, RECHECK_DELAY, ServicePass, SlotContext, next_recheck};
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::once::completes_service_slot;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::takeover::take_global;
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
@@ -59,7 +59,7 @@ pub(super) fn review(
     slot: Slot,
     job: &Job,
     refusal: Option<Refusal>,
-) -> Vec<Step> {
+) -> Vec<SlotStep> {
     let desired_template = cx.spec.template;
     // Whether the replicated records, and not only this node, know that the slot has ended.
     let is_recorded = job.ended.contains(slot);
@@ -69,11 +69,11 @@ pub(super) fn review(
         let is_replicated = is_recorded
             && (cx.at >= recorded_at + COMPLETED_CLAIM_TTL || cx.is(Condition::Leaving));
         return if is_replicated || outcome.template != desired_template {
-            vec![Step::Retire]
+            vec![SlotStep::Retire]
         } else if is_recorded {
             vec![
-                Step::Edit(SlotEdit::Recorded(recorded_at)),
-                Step::RecheckAt(recorded_at + COMPLETED_CLAIM_TTL),
+                SlotStep::Edit(SlotEdit::Recorded(recorded_at)),
+                SlotStep::RecheckAt(recorded_at + COMPLETED_CLAIM_TTL),
             ]
         } else {
             Vec::new()
@@ -97,12 +97,12 @@ pub(super) fn review(
         } else {
             Stop::ScaledDown
         };
-        return vec![Step::Release(reason)];
+        return vec![SlotStep::Release(reason)];
     }
     let local_template = own_slot.run.as_ref().map(|run| run.task_spec.template);
     let local_template = local_template.or(own_slot.last.as_ref().map(|last| last.template));
     if local_template.is_some_and(|template| template != desired_template) {
-        return vec![Step::Release(Stop::JobRerun)];
+        return vec![SlotStep::Release(Stop::JobRerun)];
     }
     refusal.map(|refusal| stop_then_release(own_slot, Stop::from(&refusal))).unwrap_or_default()
 }

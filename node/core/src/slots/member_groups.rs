@@ -14,7 +14,7 @@ use crate::slots::Reconciler;
 use crate::slots::context::{RECHECK_DELAY, ServicePass};
 use crate::slots::misplaced::{is_forbidden, stop_then_release};
 use crate::slots::reconcile::others_could_run;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::takeover::has_confirmed_majority;
 use crate::slots::turns::{is_available_here, is_running, local_members};
 use crate::tasks::containers::grace_of;
@@ -94,7 +94,7 @@ impl Reconciler<'_> {
         }
         let reason = Stop::MemberReplaced { host: view.node_name(latest.writer) };
         self.decide_own_slot(pass, slot_id, |_, own_slot| {
-            let mut steps = vec![Step::StopNext(reason.clone())];
+            let mut steps = vec![SlotStep::StopNext(reason.clone())];
             steps.extend(stop_then_release(own_slot, reason));
             steps
         });

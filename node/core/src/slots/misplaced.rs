@@ -19,7 +19,7 @@ use crate::env::Env;
 use crate::slots::companions::depart;
 use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
 use crate::slots::reconcile::others_could_run;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::{Reconciler, Slots};
 use crate::tasks::own_slot::OwnSlot;
 use crate::view::View;
@@ -39,11 +39,11 @@ pub(crate) fn is_forbidden(view: &View, service: &Service, me: NodeId) -> bool {
 
 /// Stops the task before releasing the slot, because two concurrent tasks would duplicate its work or write the same
 /// data.
-pub(super) fn stop_then_release(own_slot: &OwnSlot, reason: Stop) -> Vec<Step> {
+pub(super) fn stop_then_release(own_slot: &OwnSlot, reason: Stop) -> Vec<SlotStep> {
     if own_slot.run.as_ref().is_some_and(|run| !run.is_unstarted()) {
-        return vec![Step::Stop(reason)];
+        return vec![SlotStep::Stop(reason)];
     }
-    Vec::from_iter(own_slot.waits_for.is_none().then_some(Step::Release(reason)))
+    Vec::from_iter(own_slot.waits_for.is_none().then_some(SlotStep::Release(reason)))
 }
 
 /// Releases a misplaced slot of a global service, which no other node takes over. A permanently completed slot stays
@@ -52,9 +52,11 @@ pub(super) fn release_misplaced_global(
     cx: &SlotContext,
     own_slot: &OwnSlot,
     refusal: Option<Refusal>,
-) -> Vec<Step> {
+) -> Vec<SlotStep> {
     let is_final = own_slot.outcome.as_ref().is_some_and(|end| cx.spec.restart.is_final(end.state));
-    Vec::from_iter(refusal.filter(|_| !is_final).map(|refusal| Step::Release(Stop::from(&refusal))))
+    Vec::from_iter(
+        refusal.filter(|_| !is_final).map(|refusal| SlotStep::Release(Stop::from(&refusal))),
+    )
 }
 
 /// Releases a replica that no other host can take, once `due` has passed. With `is_exempt`, only an update of the
@@ -64,13 +66,13 @@ pub(super) fn release_unplaceable(
     refusal: &Refusal,
     due: Instant,
     is_exempt: bool,
-) -> Step {
+) -> SlotStep {
     if cx.at < due {
-        Step::RecheckAt(due)
+        SlotStep::RecheckAt(due)
     } else if is_exempt {
-        Step::Remark(Remark::UpdateLacksHost, true)
+        SlotStep::Remark(Remark::UpdateLacksHost, true)
     } else {
-        Step::Release(Stop::Unplaceable { refusal: refusal.into() })
+        SlotStep::Release(Stop::Unplaceable { refusal: refusal.into() })
     }
 }
 
@@ -123,7 +125,11 @@ impl Reconciler<'_> {
             // This node satisfies the constraints again, so the remark no longer holds.
             if self.slots.exempt_services.remove(&service.id).is_some() {
                 for slot_id in self.tasks.slot_ids(service.id) {
-                    self.apply_step(Step::Remark(Remark::UpdateLacksHost, false), pass, slot_id);
+                    self.apply_step(
+                        SlotStep::Remark(Remark::UpdateLacksHost, false),
+                        pass,
+                        slot_id,
+                    );
                 }
             }
             return self.release_crowded(pass);
@@ -223,7 +229,7 @@ impl Reconciler<'_> {
             && self.take_turn(pass, slot_id);
         self.decide_own_slot(pass, slot_id, |_, own_slot| match may_stop {
             true => stop_then_release(own_slot, Stop::TooManyReplicas),
-            false => vec![Step::RecheckAt(now.at + RECHECK_DELAY * 5)],
+            false => vec![SlotStep::RecheckAt(now.at + RECHECK_DELAY * 5)],
         });
     }
 
@@ -265,7 +271,11 @@ impl Reconciler<'_> {
                 && !is_closed
                 && self.env.view.is_member_staying(service, slot_id.slot, self.env.me);
             let keeps_running = is_exempt && has_started || is_needed;
-            self.apply_step(Step::Remark(Remark::UpdateLacksHost, keeps_running), pass, slot_id);
+            self.apply_step(
+                SlotStep::Remark(Remark::UpdateLacksHost, keeps_running),
+                pass,
+                slot_id,
+            );
             if keeps_running {
                 continue;
             }
@@ -289,8 +299,8 @@ impl Reconciler<'_> {
                 must_stay || lacks_images || !is_abandoned && !self.take_turn(pass, slot_id);
             let is_shared = service.bundle_of(slot_id.slot).is_some_and(|bundle| bundle.is_shared);
             self.decide_own_slot(pass, slot_id, |_, own_slot| match must_stay {
-                true => vec![Step::RecheckAt(now.at + RECHECK_DELAY * 5)],
-                false if is_abandoned => vec![Step::Release(Stop::from(refusal))],
+                true => vec![SlotStep::RecheckAt(now.at + RECHECK_DELAY * 5)],
+                false if is_abandoned => vec![SlotStep::Release(Stop::from(refusal))],
                 false if is_shared => depart(own_slot, &Stop::from(refusal)),
                 false => stop_then_release(own_slot, Stop::from(refusal)),
             });

@@ -17,13 +17,13 @@ use crate::slots::Reconciler;
 use crate::slots::conflicts::better_claim;
 use crate::slots::context::{Condition, ServicePass, SlotContext};
 use crate::slots::reconcile::may_run_elsewhere;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::tasks::Tasks;
 use crate::tasks::own_slot::OwnSlot;
 
 /// Handles a slot whose current template is recorded as completed. A local task of an earlier template must not be
 /// replaced by a new one.
-pub(super) fn release_completed(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
+pub(super) fn release_completed(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<SlotStep> {
     let is_outdated = |task: &TaskStatus| task.template != cx.spec.template;
     let can_retire = own_slot
         .outcome
@@ -31,9 +31,9 @@ pub(super) fn release_completed(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Ste
         .is_some_and(|outcome| cx.is(Condition::Leaving) || is_outdated(outcome));
     let has_outdated_task = own_slot.run.as_ref().is_some_and(|run| is_outdated(&run.status));
     if can_retire {
-        vec![Step::Retire]
+        vec![SlotStep::Retire]
     } else if !own_slot.is_taken() || has_outdated_task {
-        vec![Step::Release(Stop::SlotCompleted)]
+        vec![SlotStep::Release(Stop::SlotCompleted)]
     } else {
         Vec::new()
     }

@@ -19,7 +19,7 @@ use crate::slots::capacity::fits_beside;
 use crate::slots::context::{RECHECK_DELAY, ServicePass};
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::start_order::is_blocked;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::takeover::has_dependencies;
 use crate::tasks::edit::SlotEdit;
 use crate::view::occupancy::OpenSlot;
@@ -115,12 +115,12 @@ impl Reconciler<'_> {
                 pass.now,
             );
         }
-        let claim = [Step::Claim { replaces: None }]
+        let claim = [SlotStep::Claim { replaces: None }]
             .into_iter()
-            .chain(pass.spec.runs_once().then_some(Step::AwaitCompetingClaims));
+            .chain(pass.spec.runs_once().then_some(SlotStep::AwaitCompetingClaims));
         let attempt =
-            if self.is_held(pass, slot_id) { Step::AttemptFallback } else { Step::Attempt };
-        for step in claim.chain([attempt, Step::Edit(SlotEdit::AwaitRoom)]) {
+            if self.is_held(pass, slot_id) { SlotStep::AttemptFallback } else { SlotStep::Attempt };
+        for step in claim.chain([attempt, SlotStep::Edit(SlotEdit::AwaitRoom)]) {
             self.apply_step(step, pass, slot_id);
         }
     }

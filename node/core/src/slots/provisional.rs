@@ -20,7 +20,7 @@ use crate::desired::services::Service;
 use crate::slots::Reconciler;
 use crate::slots::context::Condition::{MissingDependencies, StopUndecided};
 use crate::slots::context::{ServicePass, SlotContext};
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::takeover::may_take_over;
 use crate::tasks::edit::SlotEdit;
 
@@ -48,11 +48,15 @@ fn tolerates_duplicates(spec: &ServiceSpec) -> bool {
         && (spec.replicas > 1 || spec.update.start_first)
 }
 
-fn claim_provisionally(cx: &SlotContext) -> Vec<Step> {
+fn claim_provisionally(cx: &SlotContext) -> Vec<SlotStep> {
     if cx.any(&[StopUndecided, MissingDependencies]) || cx.lacks_capacity() {
         return Vec::new();
     }
-    vec![Step::Claim { replaces: None }, Step::Edit(SlotEdit::Provisional(true)), Step::Requeue]
+    vec![
+        SlotStep::Claim { replaces: None },
+        SlotStep::Edit(SlotEdit::Provisional(true)),
+        SlotStep::Requeue,
+    ]
 }
 
 impl Reconciler<'_> {

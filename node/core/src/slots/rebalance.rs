@@ -24,7 +24,7 @@ use crate::slots::companions::has_companions_here;
 use crate::slots::context::Condition::{InMinority, StopUndecided};
 use crate::slots::context::{ServicePass, SlotContext};
 use crate::slots::misplaced::stop_then_release;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::takeover::{has_dependencies, replacements_in_progress};
 use crate::slots::{Reconciler, Slots};
 use crate::tasks::edit::SlotEdit;
@@ -37,7 +37,7 @@ const MAX_CONCURRENT_MOVES: usize = 2;
 const MIN_UPTIME_FACTOR: u64 = 4;
 
 /// Stops a slot that is being handed over, and releases it once it has stopped.
-pub(super) fn hand_over(own_slot: &OwnSlot) -> Vec<Step> {
+pub(super) fn hand_over(own_slot: &OwnSlot) -> Vec<SlotStep> {
     if own_slot.handing_over {
         // Other handovers stop the task themselves, with their own reason.
         stop_then_release(own_slot, Stop::Rebalanced)
@@ -48,14 +48,14 @@ pub(super) fn hand_over(own_slot: &OwnSlot) -> Vec<Step> {
 
 /// Takes over the replica that placement would move here. Returns no steps if it cannot start yet, for lack of a
 /// majority or because running or stopping tasks use the capacity.
-pub(super) fn pull(cx: &SlotContext, from: NodeId) -> Vec<Step> {
+pub(super) fn pull(cx: &SlotContext, from: NodeId) -> Vec<SlotStep> {
     if cx.any(&[StopUndecided, InMinority]) || cx.lacks_capacity() {
         return Vec::new();
     }
     vec![
-        Step::Claim { replaces: Some(from) },
-        Step::Edit(SlotEdit::Rebalances(true)),
-        Step::Requeue,
+        SlotStep::Claim { replaces: Some(from) },
+        SlotStep::Edit(SlotEdit::Rebalances(true)),
+        SlotStep::Requeue,
     ]
 }
 
@@ -105,7 +105,7 @@ impl Reconciler<'_> {
             self.decide_own_slot(pass, slot_id, |cx, own_slot| match hand_over(own_slot) {
                 // The owner keeps its claim until its companions have stopped, so that their last writes are
                 // replicated.
-                steps if has_companions && matches!(steps[..], [Step::Release(_)]) => {
+                steps if has_companions && matches!(steps[..], [SlotStep::Release(_)]) => {
                     vec![cx.recheck_soon()]
                 }
                 steps => steps,

@@ -21,7 +21,7 @@ use crate::slots::context::ServicePass;
 use crate::slots::lingering::{expire_lingering_claims, release_removed_slot};
 use crate::slots::misplaced::{release_misplaced_global, stop_then_release};
 use crate::slots::replace::{complete_start_first, replace};
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::takeover::take_global;
 use crate::slots::{Reconciler, Slots};
 use crate::tasks::Tasks;
@@ -125,7 +125,7 @@ impl Reconciler<'_> {
         let own_slot_id = SlotId { service: id, slot: Slot::Node(self.env.me) };
         for slot_id in self.tasks.slot_ids(id).into_iter().filter(|slot_id| *slot_id != own_slot_id)
         {
-            self.apply_step(Step::Release(Stop::NotNeeded), pass, slot_id);
+            self.apply_step(SlotStep::Release(Stop::NotNeeded), pass, slot_id);
         }
         self.review_completions(pass);
         if self.tasks.slots().contains_key(&own_slot_id) {

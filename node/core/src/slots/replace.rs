@@ -15,7 +15,7 @@ use crate::slots::context::Condition::{
 };
 use crate::slots::context::SlotContext;
 use crate::slots::misplaced::stop_then_release;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::strategies::must_stop_for_recreate;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::{OwnSlot, Stage, TaskRun};
@@ -31,7 +31,7 @@ pub(super) fn complete_start_first(
     cx: &SlotContext,
     own_slot: &OwnSlot,
     has_conflict: impl FnOnce() -> bool,
-) -> Vec<Step> {
+) -> Vec<SlotStep> {
     let Some(next) = own_slot.next.as_ref().filter(|next| next.is_ready()) else {
         return Vec::new();
     };
@@ -48,7 +48,7 @@ pub(super) fn complete_start_first(
     }
     // No event marks the end of `minReadySeconds`.
     let recheck = cx.spec.controller.is_some().then(|| cx.recheck_soon());
-    [Step::CompleteStartFirst].into_iter().chain(recheck).collect()
+    [SlotStep::CompleteStartFirst].into_iter().chain(recheck).collect()
 }
 
 /// Decides what happens to `run`, the current task of a slot. `conflict` is a conflict of its addresses, if any.
@@ -57,9 +57,9 @@ pub(super) fn replace(
     own_slot: &OwnSlot,
     run: &TaskRun,
     conflict: Option<AddressConflict>,
-) -> Vec<Step> {
+) -> Vec<SlotStep> {
     let is_delayed = run.stage == Stage::Queued && cx.at < own_slot.not_before;
-    let mut steps = Vec::from_iter(is_delayed.then_some(Step::RecheckAt(own_slot.not_before)));
+    let mut steps = Vec::from_iter(is_delayed.then_some(SlotStep::RecheckAt(own_slot.not_before)));
     // A job's task is not restarted because of an address conflict.
     if let Some(conflict) = conflict
         && own_slot.next.is_none()
@@ -70,19 +70,23 @@ pub(super) fn replace(
     }
     let is_outdated = |run: &TaskRun| run.task_spec.template != cx.spec.template;
     if own_slot.next.as_ref().is_some_and(is_outdated) {
-        steps.push(Step::CancelNext(Stop::Superseded));
+        steps.push(SlotStep::CancelNext(Stop::Superseded));
     }
     // A rollback has ended the attempts that have failed beside this task. They must not delay a later update.
     let has_failed_other =
         own_slot.last.as_ref().is_some_and(|last| last.template != cx.spec.template);
     let is_serving_alone = own_slot.next.is_none() && run.is_ready() && !is_outdated(run);
     if own_slot.failures > 0 && has_failed_other && is_serving_alone {
-        steps.push(Step::Edit(SlotEdit::ForgetFailures(cx.at)));
+        steps.push(SlotStep::Edit(SlotEdit::ForgetFailures(cx.at)));
     }
     // From here on, `next` is only a replacement that has the current template.
     let next = own_slot.next.as_ref().filter(|next| !is_outdated(next));
     if is_outdated(run) && must_stop_for_recreate(cx, next) {
-        steps.extend([Step::StopNext(Stop::Replaced), Step::Stop(Stop::Replaced), Step::Requeue]);
+        steps.extend([
+            SlotStep::StopNext(Stop::Replaced),
+            SlotStep::Stop(Stop::Replaced),
+            SlotStep::Requeue,
+        ]);
         return steps;
     }
     let may_be_kept = is_outdated(run) && run.is_ready() && conflict.is_none();
@@ -90,20 +94,20 @@ pub(super) fn replace(
     let is_next_due = next.is_some_and(|next| next.is_ready() || next.stage == Stage::Prepared);
     if may_be_kept && !is_paused && is_next_due && cx.is(UpdateFailing) {
         steps.extend([
-            Step::Remark(Remark::UpdateFailing, true),
-            Step::RecheckAt(cx.at + FAILING_RECHECK),
+            SlotStep::Remark(Remark::UpdateFailing, true),
+            SlotStep::RecheckAt(cx.at + FAILING_RECHECK),
         ]);
         return steps;
     }
     if matches!(run.remark, Some(Reason::Remark(Remark::UpdateFailing))) {
-        steps.push(Step::Remark(Remark::UpdateFailing, false));
+        steps.push(SlotStep::Remark(Remark::UpdateFailing, false));
     }
     // A pause revokes the slot's permission. Otherwise a later attempt might pass by chance, and stop the old task unattended.
     if is_paused {
-        steps.extend(next.map(|_| Step::CancelNext(Stop::UpdatePaused)));
+        steps.extend(next.map(|_| SlotStep::CancelNext(Stop::UpdatePaused)));
         steps.extend([
-            Step::Remark(Remark::UpdateLacksCapacity, false),
-            Step::Remark(Remark::UpdateLacksDependency, false),
+            SlotStep::Remark(Remark::UpdateLacksCapacity, false),
+            SlotStep::Remark(Remark::UpdateLacksDependency, false),
         ]);
         return steps;
     }
@@ -119,15 +123,15 @@ pub(super) fn replace(
         && cx.is(Permitted)
         && !cx.any(&[RollingBack, Forbidden])
     {
-        steps.extend([Step::Remark(Remark::UpdateLacksDependency, true), cx.recheck_soon()]);
+        steps.extend([SlotStep::Remark(Remark::UpdateLacksDependency, true), cx.recheck_soon()]);
         return steps;
     }
     if matches!(run.remark, Some(Reason::Remark(Remark::UpdateLacksDependency))) {
-        steps.push(Step::Remark(Remark::UpdateLacksDependency, false));
+        steps.push(SlotStep::Remark(Remark::UpdateLacksDependency, false));
     }
     let should_update = is_outdated(run) && (is_stuck || cx.is(Permitted));
     if !should_update {
-        steps.push(Step::Remark(Remark::UpdateLacksCapacity, false));
+        steps.push(SlotStep::Remark(Remark::UpdateLacksCapacity, false));
     } else if !cx.is(InMinority) && (run.is_unstarted() || !cx.is(Forbidden)) {
         // If no new task may start, the old task is not stopped either.
         let capacity_steps = next.is_none().then(|| check_capacity(cx, own_slot, run)).flatten();
@@ -148,7 +152,7 @@ fn readdress(
     own_slot: &OwnSlot,
     run: &TaskRun,
     conflict: AddressConflict,
-) -> Vec<Step> {
+) -> Vec<SlotStep> {
     let is_exclusive = cx.spec.partition == Partition::Fenced
         || cx.spec.is_member_group
         || cx.spec.submitted.task_template.has_writable_mounts();
@@ -160,15 +164,15 @@ fn readdress(
         && !run.is_unstarted()
         && !cx.is(Held)
     {
-        vec![Step::AttemptNext]
+        vec![SlotStep::AttemptNext]
     } else {
-        vec![Step::Stop(Stop::AddressConflict), Step::Requeue]
+        vec![SlotStep::Stop(Stop::AddressConflict), SlotStep::Requeue]
     }
 }
 
 /// Handles an update whose reservations exceed the remaining capacity. Another node then takes the slot; if none can,
 /// the old task keeps running and reports why. Returns `None` if there is enough capacity.
-fn check_capacity(cx: &SlotContext, own_slot: &OwnSlot, run: &TaskRun) -> Option<Vec<Step>> {
+fn check_capacity(cx: &SlotContext, own_slot: &OwnSlot, run: &TaskRun) -> Option<Vec<SlotStep>> {
     // If the node is already overcommitted, an update that reserves no more than before is not blocked.
     let old_reservation = run.task_spec.task_template.reservation().unwrap_or_default();
     let new_reservation = cx.spec.reservation;
@@ -185,15 +189,15 @@ fn check_capacity(cx: &SlotContext, own_slot: &OwnSlot, run: &TaskRun) -> Option
     }
     if has_started && !cx.is(OthersCouldRun) {
         return Some(vec![
-            Step::Remark(Remark::UpdateLacksCapacity, true),
-            Step::RecheckAt(cx.at + CAPACITY_RECHECK),
+            SlotStep::Remark(Remark::UpdateLacksCapacity, true),
+            SlotStep::RecheckAt(cx.at + CAPACITY_RECHECK),
         ]);
     }
     if run.is_ready() && cx.is(UpdateFailing) {
-        return Some(vec![Step::RecheckAt(cx.at + FAILING_RECHECK)]);
+        return Some(vec![SlotStep::RecheckAt(cx.at + FAILING_RECHECK)]);
     }
     if has_started && cx.is(AwaitsTurn) {
-        return Some(vec![Step::RequestTurn]);
+        return Some(vec![SlotStep::RequestTurn]);
     }
 
     // The successor must not run beside this task, so the claim stays until the task has stopped.
@@ -203,9 +207,9 @@ fn check_capacity(cx: &SlotContext, own_slot: &OwnSlot, run: &TaskRun) -> Option
     {
         stop_then_release(own_slot, Stop::NoCapacityForUpdate)
     } else {
-        vec![Step::Release(Stop::NoCapacityForUpdate)]
+        vec![SlotStep::Release(Stop::NoCapacityForUpdate)]
     };
-    steps.push(Step::Requeue);
+    steps.push(SlotStep::Requeue);
     Some(steps)
 }
 
@@ -215,7 +219,7 @@ fn update(
     own_slot: &OwnSlot,
     run: &TaskRun,
     next: Option<&TaskRun>,
-) -> Vec<Step> {
+) -> Vec<SlotStep> {
     let spec = cx.spec;
     let config = if cx.is(RollingBack) { spec.rollback } else { spec.update };
     let start_first = config.start_first && can_overlap(spec);
@@ -225,29 +229,29 @@ fn update(
     let is_successor_prepared =
         !start_first && next.is_some_and(|next| next.stage == Stage::Prepared);
     if is_successor_prepared && cx.is(AwaitsTurn) {
-        return vec![Step::RequestTurn];
+        return vec![SlotStep::RequestTurn];
     }
     if run.is_unstarted() && !is_kept() || is_successor_prepared {
         return vec![
-            Step::Stop(Stop::Replaced),
-            Step::Edit(SlotEdit::Failures(0)),
-            Step::Edit(SlotEdit::PromoteNext),
-            Step::Requeue,
+            SlotStep::Stop(Stop::Replaced),
+            SlotStep::Edit(SlotEdit::Failures(0)),
+            SlotStep::Edit(SlotEdit::PromoteNext),
+            SlotStep::Requeue,
         ];
     }
     if next.is_some() {
         // The spec may have changed from stop-first in the meantime.
-        return Vec::from_iter(start_first.then_some(Step::Edit(SlotEdit::QueueNext)));
+        return Vec::from_iter(start_first.then_some(SlotStep::Edit(SlotEdit::QueueNext)));
     }
     // Failures of the old template neither delay the first attempt of the new one nor count against it.
     let is_first_attempt = own_slot.last.as_ref().is_none_or(|last| last.template != spec.template);
     let mut steps =
-        Vec::from_iter(is_first_attempt.then_some(Step::Edit(SlotEdit::ForgetFailures(cx.at))));
+        Vec::from_iter(is_first_attempt.then_some(SlotStep::Edit(SlotEdit::ForgetFailures(cx.at))));
     let is_due = is_first_attempt || cx.at >= own_slot.not_before;
     if is_due && (start_first || !cx.is(EngineUnavailable)) {
-        steps.push(Step::AttemptNext);
+        steps.push(SlotStep::AttemptNext);
         if !start_first {
-            steps.push(Step::Prepare);
+            steps.push(SlotStep::Prepare);
         }
     }
     steps

@@ -20,7 +20,7 @@ use crate::slots::Reconciler;
 use crate::slots::capacity::has_capacity;
 use crate::slots::context::{ServicePass, next_recheck};
 use crate::slots::gates::describe_predeploy;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::view::View;
@@ -194,7 +194,7 @@ impl Reconciler<'_> {
             let lacks_room = reason.is_none() && lacks_room();
             if lacks_room && !is_making_room(self.tasks) {
                 // The victims survived an outage of the engine, and were adopted again.
-                self.apply_step(Step::Stop(Stop::NoCapacity), pass, slot_id);
+                self.apply_step(SlotStep::Stop(Stop::NoCapacity), pass, slot_id);
                 self.env.agenda.at(id, next_recheck(now.at));
                 continue;
             }

@@ -15,7 +15,7 @@ use crate::tasks::edit::SlotEdit;
 
 /// An action on a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum SlotStep {
     /// Claim the slot. `replaces` is the node that still runs it, if any.
     Claim {
         replaces: Option<NodeId>,
@@ -64,13 +64,13 @@ pub(super) enum Step {
 }
 
 impl Reconciler<'_> {
-    pub(super) fn apply_step(&mut self, step: Step, pass: ServicePass, slot_id: SlotId) {
+    pub(super) fn apply_step(&mut self, step: SlotStep, pass: ServicePass, slot_id: SlotId) {
         let service = pass.service;
         let grace = pass.spec.stop_grace;
         let now = pass.now;
         match step {
-            Step::Claim { replaces } => self.claim(slot_id, replaces, now),
-            Step::AwaitCompetingClaims => {
+            SlotStep::Claim { replaces } => self.claim(slot_id, replaces, now),
+            SlotStep::AwaitCompetingClaims => {
                 if self.env.view.members().other_live(self.env.me).next().is_some() {
                     // An overloaded node hears of a competing claim late.
                     let delay = Millis(self.env.settings.takeover_delay.0 / 2);
@@ -79,36 +79,36 @@ impl Reconciler<'_> {
                     self.env.agenda.at(service.id, at);
                 }
             }
-            Step::Attempt => self.add_attempt(slot_id, service, now, false),
-            Step::AttemptFallback => {
+            SlotStep::Attempt => self.add_attempt(slot_id, service, now, false),
+            SlotStep::AttemptFallback => {
                 let version = service.fallback.as_deref().unwrap_or(service);
                 self.add_attempt(slot_id, version, now, false)
             }
-            Step::AttemptNext => self.add_attempt(slot_id, service, now, true),
-            Step::Prepare => self.tasks.prepare(slot_id, service, now),
-            Step::Edit(edit) => self.tasks.edit(slot_id, edit),
-            Step::Remark(remark, enabled) => self.tasks.remark(slot_id, remark, enabled),
-            Step::Stop(reason) => self.tasks.stop(slot_id, now, &reason, grace),
-            Step::RequestTurn => self.request_turn(pass, slot_id),
-            Step::StopNext(reason) => self.tasks.stop_next(slot_id, now, &reason, grace),
-            Step::CancelNext(reason) => self.tasks.cancel_next(slot_id, now, &reason, grace),
-            Step::CompleteStartFirst => {
+            SlotStep::AttemptNext => self.add_attempt(slot_id, service, now, true),
+            SlotStep::Prepare => self.tasks.prepare(slot_id, service, now),
+            SlotStep::Edit(edit) => self.tasks.edit(slot_id, edit),
+            SlotStep::Remark(remark, enabled) => self.tasks.remark(slot_id, remark, enabled),
+            SlotStep::Stop(reason) => self.tasks.stop(slot_id, now, &reason, grace),
+            SlotStep::RequestTurn => self.request_turn(pass, slot_id),
+            SlotStep::StopNext(reason) => self.tasks.stop_next(slot_id, now, &reason, grace),
+            SlotStep::CancelNext(reason) => self.tasks.cancel_next(slot_id, now, &reason, grace),
+            SlotStep::CompleteStartFirst => {
                 self.tasks.complete_start_first(slot_id, self.env.view.services(), now)
             }
-            Step::Release(reason) => self.tasks.release(slot_id, now, &reason, grace),
-            Step::ReleaseAll(reason) => {
+            SlotStep::Release(reason) => self.tasks.release(slot_id, now, &reason, grace),
+            SlotStep::ReleaseAll(reason) => {
                 release_all(&self.env.view, self.tasks, service.id, now, &reason)
             }
-            Step::Retire => self.tasks.retire(slot_id),
-            Step::GiveUp { failures } => {
+            SlotStep::Retire => self.tasks.retire(slot_id),
+            SlotStep::GiveUp { failures } => {
                 self.slots.takeovers.give_up(slot_id, failures, &self.env.settings, now.at)
             }
-            Step::Yield => self.slots.takeovers.record_yield(slot_id, now.at),
-            Step::SyncCompletions => {
+            SlotStep::Yield => self.slots.takeovers.record_yield(slot_id, now.at),
+            SlotStep::SyncCompletions => {
                 self.store.ensure_caught_up(self.env, self.peers, now);
             }
-            Step::Requeue => self.env.agenda.mark_dirty([service.id]),
-            Step::RecheckAt(at) => self.env.agenda.at(service.id, at),
+            SlotStep::Requeue => self.env.agenda.mark_dirty([service.id]),
+            SlotStep::RecheckAt(at) => self.env.agenda.at(service.id, at),
         }
     }
 

@@ -14,7 +14,7 @@ use crate::network::build::live_endpoints;
 use crate::slots::Reconciler;
 use crate::slots::context::Condition::{HasNewTask, InMinority};
 use crate::slots::context::{ServicePass, SlotContext};
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::slots::takeover::can_start;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::{OwnSlot, Stage, TaskRun};
@@ -30,7 +30,7 @@ pub(super) fn must_stop_for_recreate(cx: &SlotContext, next: Option<&TaskRun>) -
 }
 
 /// The steps that must precede the next attempt of a slot without a task.
-pub(super) fn prepare_to_recreate(cx: &SlotContext, own_slot: &OwnSlot) -> Option<Vec<Step>> {
+pub(super) fn prepare_to_recreate(cx: &SlotContext, own_slot: &OwnSlot) -> Option<Vec<SlotStep>> {
     if cx.spec.strategy() != Strategy::Recreate {
         return None;
     }
@@ -38,12 +38,12 @@ pub(super) fn prepare_to_recreate(cx: &SlotContext, own_slot: &OwnSlot) -> Optio
         && own_slot.last.as_ref().is_some_and(|last| is_old_and_live(cx.spec, last));
     let step = match own_slot.next {
         // A replacement would start without waiting for the other slots.
-        Some(_) => Step::StopNext(Stop::PredecessorEnded),
+        Some(_) => SlotStep::StopNext(Stop::PredecessorEnded),
         // This host may be unable to start a task that takes its place in the claim.
-        None if is_gone => Step::Edit(SlotEdit::ConfirmStop),
+        None if is_gone => SlotStep::Edit(SlotEdit::ConfirmStop),
         None => return None,
     };
-    Some(vec![step, Step::Requeue])
+    Some(vec![step, SlotStep::Requeue])
 }
 
 fn is_old_and_live(spec: &ServiceSpec, task: &TaskStatus) -> bool {

@@ -29,7 +29,7 @@ use crate::slots::context::Condition::{
 use crate::slots::context::{ServicePass, SlotContext, next_recheck};
 use crate::slots::jobs::claimed_completion;
 use crate::slots::misplaced::is_forbidden;
-use crate::slots::step::Step;
+use crate::slots::step::SlotStep;
 use crate::tasks::Tasks;
 use crate::tasks::own_slot::OwnSlot;
 use crate::view::View;
@@ -38,9 +38,9 @@ use crate::view::plans::SlotCandidates;
 
 /// Decides whether to claim an open slot that this node may take from `due` on. `replaces` is the node that still runs
 /// it, if any. The node makes the final capacity check, because it knows its exact load.
-pub(super) fn take(cx: &SlotContext, replaces: Option<NodeId>, due: Instant) -> Vec<Step> {
+pub(super) fn take(cx: &SlotContext, replaces: Option<NodeId>, due: Instant) -> Vec<SlotStep> {
     if cx.at < due {
-        return vec![Step::RecheckAt(due)];
+        return vec![SlotStep::RecheckAt(due)];
     }
     // The old owner is still serving, so a replacement can wait until it is able to start.
     let must_delay_replacement =
@@ -48,25 +48,25 @@ pub(super) fn take(cx: &SlotContext, replaces: Option<NodeId>, due: Instant) -> 
     if must_delay_replacement || cx.is(StopUndecided) || cx.lacks_capacity() {
         return vec![cx.recheck_soon()];
     }
-    let mut steps = vec![Step::Claim { replaces }];
+    let mut steps = vec![SlotStep::Claim { replaces }];
     if cx.spec.runs_once() {
-        steps.push(Step::AwaitCompetingClaims);
+        steps.push(SlotStep::AwaitCompetingClaims);
     }
     steps
 }
 
 /// Decides whether to claim this node's slot of a global service or job. An ineligible node has no slot, so nothing is
 /// pending there.
-pub(super) fn take_global(cx: &SlotContext) -> Vec<Step> {
+pub(super) fn take_global(cx: &SlotContext) -> Vec<SlotStep> {
     if cx.any(&[InInitialSync, Leaving, InMinority, StopUndecided]) {
         return vec![cx.recheck_soon()];
     }
     let is_job = cx.spec.mode.is_job();
-    let mut steps = Vec::from_iter(is_job.then_some(Step::SyncCompletions));
+    let mut steps = Vec::from_iter(is_job.then_some(SlotStep::SyncCompletions));
     if is_job && cx.is(MayMissCompletions) {
         steps.push(cx.recheck_soon());
     } else if !cx.any(&[Ineligible, ExceedsQuota]) && !cx.lacks_capacity() {
-        steps.push(Step::Claim { replaces: None });
+        steps.push(SlotStep::Claim { replaces: None });
     }
     steps
 }

@@ -18,7 +18,7 @@ use super::lingering::linger;
 use super::misplaced::stop_then_release;
 use super::rebalance::{is_due, pull};
 use super::replace::replace;
-use super::step::Step;
+use super::step::SlotStep;
 use super::takeover::{take, take_global};
 use crate::network::addresses::AddressConflict;
 use crate::tasks::edit::SlotEdit;
@@ -40,8 +40,8 @@ fn spec(order: &str) -> ServiceSpec {
 fn decide(
     spec: &ServiceSpec,
     conditions: &[Condition],
-    decision: impl FnOnce(&SlotContext) -> Vec<Step>,
-) -> Vec<Step> {
+    decision: impl FnOnce(&SlotContext) -> Vec<SlotStep>,
+) -> Vec<SlotStep> {
     decision(&SlotContext {
         spec,
         settings: &Settings::lan(),
@@ -69,7 +69,7 @@ fn own(stage: Option<Stage>) -> OwnSlot {
     OwnSlot { run: stage.map(|stage| run(TemplateId(1), stage)), ..OwnSlot::new(Epoch(1), NOW) }
 }
 
-fn replace_steps(order: &str, conditions: &[Condition], own: &OwnSlot) -> Vec<Step> {
+fn replace_steps(order: &str, conditions: &[Condition], own: &OwnSlot) -> Vec<SlotStep> {
     decide(&spec(order), conditions, |cx| replace(cx, own, own.run.as_ref().unwrap(), None))
 }
 
@@ -95,10 +95,10 @@ fn ready_task_yields_only_to_a_claim_that_is_not_stale() {
     };
     assert_eq!(
         steps(&[], None),
-        [Step::Yield, Step::Release(Stop::SlotTaken { host: "b".into() })]
+        [SlotStep::Yield, SlotStep::Release(Stop::SlotTaken { host: "b".into() })]
     );
     assert_eq!(steps(&[InInitialSync], None), []);
-    assert_eq!(steps(&[], Some(Instant(5_000))), [Step::RecheckAt(Instant(5_000))]);
+    assert_eq!(steps(&[], Some(Instant(5_000))), [SlotStep::RecheckAt(Instant(5_000))]);
 }
 
 #[test]
@@ -109,16 +109,16 @@ fn queued_evacuation_is_cancelled_when_the_owner_may_stay() {
         decide(&spec("stop-first"), conditions, |cx| resolve_conflict(cx, &evacuation, Some(rival)))
     };
     assert_eq!(steps(&[MustRelease(OTHER)]), []);
-    assert!(matches!(steps(&[])[..], [Step::Yield, Step::Release(_)]));
-    assert_eq!(steps(&[MustRelease(OTHER), NoAddress])[0], Step::GiveUp { failures: 0 });
-    assert_eq!(steps(&[MustRelease(OTHER), CrashLooping])[0], Step::GiveUp { failures: 0 });
+    assert!(matches!(steps(&[])[..], [SlotStep::Yield, SlotStep::Release(_)]));
+    assert_eq!(steps(&[MustRelease(OTHER), NoAddress])[0], SlotStep::GiveUp { failures: 0 });
+    assert_eq!(steps(&[MustRelease(OTHER), CrashLooping])[0], SlotStep::GiveUp { failures: 0 });
 }
 
 #[test]
 fn any_blocking_condition_delays_the_attempt() {
     let attempted =
         |conditions: &[_]| decide(&spec("stop-first"), conditions, |cx| attempt(cx, &own(None)));
-    assert_eq!(attempted(&[]), [Step::Attempt]);
+    assert_eq!(attempted(&[]), [SlotStep::Attempt]);
     for blocker in [
         InInitialSync,
         InMinority,
@@ -129,13 +129,13 @@ fn any_blocking_condition_delays_the_attempt() {
     ] {
         assert_eq!(
             attempted(&[blocker]),
-            [Step::Edit(SlotEdit::WaitUntil(next_recheck(NOW)))],
+            [SlotStep::Edit(SlotEdit::WaitUntil(next_recheck(NOW)))],
             "{blocker:?}"
         );
     }
     assert!(matches!(
         attempted(&[NoCapacity(NO_RESERVATION), NoCapacityAfterStops(NO_RESERVATION)])[0],
-        Step::Release(_)
+        SlotStep::Release(_)
     ));
 }
 
@@ -145,8 +145,8 @@ fn failing_slot_is_given_up_only_if_another_node_could_run_it() {
     let failing = OwnSlot { failures, ..own(None) };
     let attempted =
         |conditions| decide(&spec("stop-first"), conditions, |cx| attempt(cx, &failing));
-    assert_eq!(attempted(&[]), [Step::Attempt]);
-    assert_eq!(attempted(&[OthersCouldRun])[0], Step::GiveUp { failures: failures + 1 });
+    assert_eq!(attempted(&[]), [SlotStep::Attempt]);
+    assert_eq!(attempted(&[OthersCouldRun])[0], SlotStep::GiveUp { failures: failures + 1 });
 }
 
 #[test]
@@ -154,17 +154,20 @@ fn old_task_is_stopped_only_when_the_new_one_is_prepared() {
     let mut own = own(Some(Stage::Ready));
     assert_eq!(
         replace_steps("stop-first", &[], &own),
-        [Step::Remark(Remark::UpdateLacksCapacity, false)]
+        [SlotStep::Remark(Remark::UpdateLacksCapacity, false)]
     );
     assert_eq!(
         replace_steps("stop-first", &[Permitted], &own)[1..],
-        [Step::AttemptNext, Step::Prepare]
+        [SlotStep::AttemptNext, SlotStep::Prepare]
     );
-    assert_eq!(replace_steps("start-first", &[Permitted], &own)[1..], [Step::AttemptNext]);
+    assert_eq!(replace_steps("start-first", &[Permitted], &own)[1..], [SlotStep::AttemptNext]);
     own.next = Some(run(spec("stop-first").template, Stage::Prepared));
-    assert!(matches!(replace_steps("stop-first", &[Permitted], &own)[0], Step::Stop(_)));
+    assert!(matches!(replace_steps("stop-first", &[Permitted], &own)[0], SlotStep::Stop(_)));
     assert_eq!(replace_steps("stop-first", &[Permitted, InMinority], &own), []);
-    assert_eq!(replace_steps("start-first", &[Permitted], &own), [Step::Edit(SlotEdit::QueueNext)]);
+    assert_eq!(
+        replace_steps("start-first", &[Permitted], &own),
+        [SlotStep::Edit(SlotEdit::QueueNext)]
+    );
 }
 
 #[test]
@@ -178,9 +181,12 @@ fn update_that_fits_no_host_stops_nothing() {
     ];
     assert_eq!(
         replace_steps("stop-first", &full[..3], &own),
-        [Step::Remark(Remark::UpdateLacksCapacity, true), Step::RecheckAt(NOW + Millis(5_000))]
+        [
+            SlotStep::Remark(Remark::UpdateLacksCapacity, true),
+            SlotStep::RecheckAt(NOW + Millis(5_000))
+        ]
     );
-    assert!(matches!(replace_steps("stop-first", &full, &own)[0], Step::Release(_)));
+    assert!(matches!(replace_steps("stop-first", &full, &own)[0], SlotStep::Release(_)));
 }
 
 #[test]
@@ -188,21 +194,21 @@ fn node_at_its_replacement_limit_still_takes_orphans() {
     let taken = |replaces, due| {
         decide(&spec("stop-first"), &[AtReplacementLimit], |cx| take(cx, replaces, due))
     };
-    assert_eq!(taken(None, NOW), [Step::Claim { replaces: None }]);
-    assert_eq!(taken(Some(OTHER), NOW), [Step::RecheckAt(next_recheck(NOW))]);
-    assert_eq!(taken(None, Instant(9_000)), [Step::RecheckAt(Instant(9_000))]);
+    assert_eq!(taken(None, NOW), [SlotStep::Claim { replaces: None }]);
+    assert_eq!(taken(Some(OTHER), NOW), [SlotStep::RecheckAt(next_recheck(NOW))]);
+    assert_eq!(taken(None, Instant(9_000)), [SlotStep::RecheckAt(Instant(9_000))]);
     assert_eq!(decide(&spec("stop-first"), &[Ineligible], take_global), []);
 }
 
 #[test]
 fn exclusive_slot_stays_claimed_until_its_task_is_gone() {
     let reason = || Stop::Draining;
-    assert_eq!(stop_then_release(&own(Some(Stage::Ready)), reason()), [Step::Stop(reason())]);
+    assert_eq!(stop_then_release(&own(Some(Stage::Ready)), reason()), [SlotStep::Stop(reason())]);
     assert_eq!(
         stop_then_release(&OwnSlot { waits_for: Some(TaskId(1)), ..own(None) }, reason()),
         []
     );
-    assert_eq!(stop_then_release(&own(None), reason()), [Step::Release(reason())]);
+    assert_eq!(stop_then_release(&own(None), reason()), [SlotStep::Release(reason())]);
 }
 
 #[test]
@@ -210,10 +216,10 @@ fn an_old_task_that_cannot_start_is_replaced_whatever_its_rollout_permits() {
     let mut own = own(Some(Stage::Queued));
     assert_eq!(
         replace_steps("stop-first", &[], &own),
-        [Step::Remark(Remark::UpdateLacksCapacity, false)]
+        [SlotStep::Remark(Remark::UpdateLacksCapacity, false)]
     );
     own.run.as_mut().unwrap().status.error = Some(Reason::Other("network not found".to_owned()));
-    assert!(matches!(replace_steps("stop-first", &[], &own)[0], Step::Stop(_)));
+    assert!(matches!(replace_steps("stop-first", &[], &own)[0], SlotStep::Stop(_)));
 }
 
 #[test]
@@ -224,9 +230,9 @@ fn fenced_service_stops_sooner_if_the_node_started_in_a_minority() {
         let minority = Minority { since: Instant(0), had_majority, alive: 1, all: 3, timeouts };
         decide(&spec, &[], |cx| fence(&SlotContext { at: Instant(at), ..*cx }, minority))
     };
-    assert_eq!(fenced(Partition::Fenced, true, 10_000), [Step::RecheckAt(Instant(20_000))]);
-    assert!(matches!(fenced(Partition::Fenced, true, 20_000)[..], [Step::ReleaseAll(_)]));
-    assert!(matches!(fenced(Partition::Fenced, false, 10_000)[..], [Step::ReleaseAll(_)]));
+    assert_eq!(fenced(Partition::Fenced, true, 10_000), [SlotStep::RecheckAt(Instant(20_000))]);
+    assert!(matches!(fenced(Partition::Fenced, true, 20_000)[..], [SlotStep::ReleaseAll(_)]));
+    assert!(matches!(fenced(Partition::Fenced, false, 10_000)[..], [SlotStep::ReleaseAll(_)]));
     assert_eq!(fenced(Partition::Majority, true, 60_000), []);
 }
 
@@ -236,9 +242,9 @@ fn rebalancing_requires_capacity_that_is_free_now() {
     assert_eq!(
         pulled(&[]),
         [
-            Step::Claim { replaces: Some(OTHER) },
-            Step::Edit(SlotEdit::Rebalances(true)),
-            Step::Requeue
+            SlotStep::Claim { replaces: Some(OTHER) },
+            SlotStep::Edit(SlotEdit::Rebalances(true)),
+            SlotStep::Requeue
         ]
     );
     assert_eq!(pulled(&[NoCapacity(NO_RESERVATION)]), []);
@@ -285,8 +291,8 @@ fn task_that_writes_files_is_stopped_before_it_gets_a_new_address() {
         let steps = decide(&ServiceSpec::parse(&spec).unwrap(), &[], |cx| {
             replace(cx, &own, own.run.as_ref().unwrap(), conflict)
         });
-        assert!(matches!(steps[0], Step::AttemptNext | Step::Stop(_)), "{steps:?}");
-        steps[0] == Step::AttemptNext
+        assert!(matches!(steps[0], SlotStep::AttemptNext | SlotStep::Stop(_)), "{steps:?}");
+        steps[0] == SlotStep::AttemptNext
     };
     for (kind, source) in [("volume", "data"), ("bind", "/srv/data")] {
         let mount = |read_only| json!({"Type": kind, "Source": source, "Target": "/data", "ReadOnly": read_only});

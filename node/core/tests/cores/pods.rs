@@ -6,8 +6,8 @@ use serde_json::json;
 use shoal_model::io::pod::{Exit, ExitKind};
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
 use shoal_model::lifecycle::Problem;
-use shoal_model::lifecycle::pod::Step::{Start, StartSandbox, Stop, StopAll, Wake};
-use shoal_model::lifecycle::pod::{Observation, Step, Supervisor};
+use shoal_model::lifecycle::pod::PodStep::{Start, StartSandbox, Stop, StopAll, Wake};
+use shoal_model::lifecycle::pod::{Observation, PodStep, Supervisor};
 use shoal_model::lifecycle::probing::Progress;
 use shoal_model::slot::Epoch;
 use shoal_model::spec::RestartCondition::{self, Any, Never, OnFailure};
@@ -60,7 +60,7 @@ impl Pod {
         pod
     }
 
-    fn execute(&mut self, step: Step) {
+    fn execute(&mut self, step: PodStep) {
         self.time += 1;
         let running = Observation::Running {
             since: Wall(self.time),
@@ -79,7 +79,7 @@ impl Pod {
         }
     }
 
-    fn step(&mut self) -> Vec<Step> {
+    fn step(&mut self) -> Vec<PodStep> {
         self.found.state = READY;
         let now = Now { at: Instant(self.time), wall: Wall(self.time) };
         let steps =
@@ -89,7 +89,7 @@ impl Pod {
     }
 
     /// Returns all steps up to a stable state, except for the waits.
-    fn settle(&mut self) -> Vec<Step> {
+    fn settle(&mut self) -> Vec<PodStep> {
         let rounds = (0..20).flat_map(|_| self.step());
         rounds.filter(|step| !matches!(step, Wake(_))).collect()
     }
@@ -102,7 +102,7 @@ impl Pod {
         }
     }
 
-    fn exit(&mut self, index: usize, code: i32) -> Vec<Step> {
+    fn exit(&mut self, index: usize, code: i32) -> Vec<PodStep> {
         self.end(index, code, ExitKind::Exited);
         self.settle()
     }

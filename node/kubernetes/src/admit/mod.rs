@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 pub(crate) use defaults::{JOB_NAME, convert};
 
-use crate::failure::{Failure, Findings};
+use crate::failure::{ApiFailure, Findings};
 use crate::json::{Json, plain};
 use crate::manifest::Manifest;
 use crate::names;
@@ -67,9 +67,9 @@ pub struct Admitted {
 ///
 /// # Errors
 /// The object has no name.
-pub fn new_name(resource: &Resource, object: &Value, random: u128) -> Result<String, Failure> {
+pub fn new_name(resource: &Resource, object: &Value, random: u128) -> Result<String, ApiFailure> {
     match (object.name(), object["metadata"]["generateName"].text()) {
-        ("", "") => Err(Failure::invalid(
+        ("", "") => Err(ApiFailure::invalid(
             resource,
             "",
             "metadata.name",
@@ -86,7 +86,7 @@ pub fn admit(
     change: &Change,
     current: Option<&Current>,
     validation: Validation,
-) -> Result<Admitted, Failure> {
+) -> Result<Admitted, ApiFailure> {
     admit_from("unknown", target, change, current, validation)
 }
 
@@ -100,10 +100,10 @@ pub fn admit_from(
     change: &Change,
     current: Option<&Current>,
     validation: Validation,
-) -> Result<Admitted, Failure> {
+) -> Result<Admitted, ApiFailure> {
     let Target { resource, name, .. } = target;
     resource.require_writable(name)?;
-    let of = schema::find(resource.type_name()).ok_or_else(Failure::no_such_path)?;
+    let of = schema::find(resource.type_name()).ok_or_else(ApiFailure::no_such_path)?;
     let mut owners = current.map(|current| current.stored.owners.clone()).unwrap_or_default();
     let before = current
         .map(|old| complete(target, of, old.shown.clone(), current, &mut Vec::new()))
@@ -169,9 +169,9 @@ fn judge(of: &'static Type, object: &Value, before: Option<&Value>) -> Findings 
     findings
 }
 
-fn undecodable(resource: &Resource, reason: &str) -> Failure {
+fn undecodable(resource: &Resource, reason: &str) -> ApiFailure {
     let Resource { kind, version, .. } = resource;
-    Failure::bad_request(format!(
+    ApiFailure::bad_request(format!(
         "{kind} in version {version:?} cannot be handled as a {kind}: {reason}"
     ))
 }
@@ -183,18 +183,20 @@ fn requested_object(
     current: Option<&Current>,
     live: &Value,
     owners: &mut Owners,
-) -> Result<Value, Failure> {
+) -> Result<Value, ApiFailure> {
     let Target { resource, name, .. } = target;
     match (change, current) {
-        (Change::Create(_), Some(_)) => Err(Failure::already_exists(resource, name)),
-        (Change::Replace(_) | Change::Patch(..), None) => Err(Failure::not_found(resource, name)),
+        (Change::Create(_), Some(_)) => Err(ApiFailure::already_exists(resource, name)),
+        (Change::Replace(_) | Change::Patch(..), None) => {
+            Err(ApiFailure::not_found(resource, name))
+        }
         (Change::Create(object) | Change::Replace(object), _) => Ok(object.clone()),
         (Change::Patch(kind, changes), Some(current)) => {
             patch::patch(*kind, of, current.shown.clone(), changes)
         }
         (Change::Apply { object, manager, .. }, _) => {
             if !object["apiVersion"].is_string() || !object["kind"].is_string() {
-                return Err(Failure::bad_request("an applied object needs apiVersion and kind"));
+                return Err(ApiFailure::bad_request("an applied object needs apiVersion and kind"));
             }
             let mut object = object.clone();
             object.take_field("status");
@@ -227,10 +229,10 @@ fn check_identity(
     target: &Target,
     object: &Value,
     current: Option<&Current>,
-) -> Result<(), Failure> {
+) -> Result<(), ApiFailure> {
     let Target { resource, namespace, name, .. } = target;
     if !object.is_object() {
-        return Err(Failure::bad_request("the request body is not an object"));
+        return Err(ApiFailure::bad_request("the request body is not an object"));
     }
     let differs =
         |value: &Value, expected: &str| value.is_set() && *value != "" && *value != expected;
@@ -246,7 +248,7 @@ fn check_identity(
         ),
     ] {
         if differs(value, expected) {
-            return Err(Failure::bad_request(format!(
+            return Err(ApiFailure::bad_request(format!(
                 "the {field} of the object ({}) does not match the {field} on the URL ({expected})",
                 plain(value)
             )));
@@ -257,7 +259,11 @@ fn check_identity(
             .iter()
             .any(|field| differs(&metadata[field], current.shown["metadata"][field].text()))
     };
-    if current.is_some_and(is_outdated) { Err(Failure::outdated(resource, name)) } else { Ok(()) }
+    if current.is_some_and(is_outdated) {
+        Err(ApiFailure::outdated(resource, name))
+    } else {
+        Ok(())
+    }
 }
 
 fn complete(
@@ -266,7 +272,7 @@ fn complete(
     mut object: Value,
     current: Option<&Current>,
     unknown: &mut Vec<String>,
-) -> Result<Value, Failure> {
+) -> Result<Value, ApiFailure> {
     let Target { resource, namespace, name, .. } = target;
     ["apiVersion", "kind"].into_iter().for_each(|field| drop(object.take_field(field)));
     let mut complete = |object| {
@@ -300,8 +306,8 @@ fn split_replicas(resource: &Resource, mut object: Value) -> (Value, Option<u64>
 ///
 /// # Errors
 /// The change is malformed, or is for another version.
-pub fn scale(target: &Target, change: &Change, current: Value) -> Result<u64, Failure> {
-    let of = schema::find("Scale").ok_or_else(Failure::no_such_path)?;
+pub fn scale(target: &Target, change: &Change, current: Value) -> Result<u64, ApiFailure> {
+    let of = schema::find("Scale").ok_or_else(ApiFailure::no_such_path)?;
     let version = current["metadata"]["resourceVersion"].clone();
     let scale = match change {
         Change::Patch(kind, changes) => patch::patch(*kind, of, current, changes)?,
@@ -310,15 +316,15 @@ pub fn scale(target: &Target, change: &Change, current: Value) -> Result<u64, Fa
         }
     };
     if !scale.is_object() {
-        return Err(Failure::bad_request("the request body is not an object"));
+        return Err(ApiFailure::bad_request("the request body is not an object"));
     }
     if ![&version, &Value::Null, &json!("")].contains(&&scale["metadata"]["resourceVersion"]) {
-        return Err(Failure::outdated(target.resource, &target.name));
+        return Err(ApiFailure::outdated(target.resource, &target.name));
     }
     match &scale["spec"]["replicas"] {
         Value::Null => Ok(0),
         count => count.as_u64().ok_or_else(|| {
-            Failure::invalid(
+            ApiFailure::invalid(
                 target.resource,
                 &target.name,
                 "spec.replicas",

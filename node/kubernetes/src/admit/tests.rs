@@ -8,13 +8,17 @@ fn with(mut object: Value, patch: &Value) -> Value {
     object
 }
 
-fn apply(manager: &str, object: &Value, current: Option<&Admitted>) -> Result<Admitted, Failure> {
+fn apply(
+    manager: &str,
+    object: &Value,
+    current: Option<&Admitted>,
+) -> Result<Admitted, ApiFailure> {
     let change =
         Change::Apply { object: object.clone(), manager: manager.to_owned(), is_forced: false };
     Ok(write(object["kind"].text(), &change, current)?.0)
 }
 
-fn edit(current: &Admitted, patch: Value) -> Result<Admitted, Failure> {
+fn edit(current: &Admitted, patch: Value) -> Result<Admitted, ApiFailure> {
     Ok(write(current.stored.kind(), &Change::Patch(PatchKind::Strategic, patch), Some(current))?.0)
 }
 

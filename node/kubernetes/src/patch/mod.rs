@@ -12,7 +12,7 @@ use serde_json::Value;
 pub(crate) use ownership::{Applied, KUBECTL, LAST_APPLIED, Owners};
 
 use crate::body::MAX_BYTES;
-use crate::failure::Failure;
+use crate::failure::ApiFailure;
 use crate::json::plain;
 use crate::schema::Type;
 
@@ -37,26 +37,28 @@ pub fn patch(
     of: &'static Type,
     mut object: Value,
     patch: &Value,
-) -> Result<Value, Failure> {
+) -> Result<Value, ApiFailure> {
     match kind {
         PatchKind::Json => apply_operations(&mut object, patch)?,
-        _ if !patch.is_object() => return Err(Failure::bad_request("the patch is not an object")),
+        _ if !patch.is_object() => {
+            return Err(ApiFailure::bad_request("the patch is not an object"));
+        }
         PatchKind::Merge => json_patch::merge(&mut object, patch),
         PatchKind::Strategic => {
-            object = strategic::merge(Some(of), object, patch).map_err(Failure::bad_request)?
+            object = strategic::merge(Some(of), object, patch).map_err(ApiFailure::bad_request)?
         }
     }
     Ok(object)
 }
 
-fn apply_operations(object: &mut Value, patch: &Value) -> Result<(), Failure> {
+fn apply_operations(object: &mut Value, patch: &Value) -> Result<(), ApiFailure> {
     let Patch(operations) = serde::Deserialize::deserialize(patch)
-        .map_err(|error| Failure::bad_request(format!("invalid JSON patch: {error}")))?;
+        .map_err(|error| ApiFailure::bad_request(format!("invalid JSON patch: {error}")))?;
     let copies = |operation: &&PatchOperation| {
         matches!(operation, PatchOperation::Copy(_) | PatchOperation::Move(_))
     };
     let too_large = || {
-        Failure::new(
+        ApiFailure::new(
             413,
             format!(
                 "a JSON patch has at most {MAX_OPERATIONS} operations, of which {MAX_COPIES} copy or move, and its result at most {MAX_BYTES} bytes"
@@ -68,10 +70,12 @@ fn apply_operations(object: &mut Value, patch: &Value) -> Result<(), Failure> {
     }
     for operation in &operations {
         if operation.path().count() > MAX_PATH_DEPTH {
-            return Err(Failure::bad_request("a path in the JSON patch is deeper than any field"));
+            return Err(ApiFailure::bad_request(
+                "a path in the JSON patch is deeper than any field",
+            ));
         }
         json_patch::patch_unsafe(object, std::slice::from_ref(operation)).map_err(|error| {
-            Failure::new(
+            ApiFailure::new(
                 422,
                 format!(
                     "the JSON patch cannot be applied at {:.200}: {}",

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::field_set::{FieldSet, Place};
-use crate::failure::Failure;
+use crate::failure::ApiFailure;
 use crate::json::Json;
 use crate::schema::Type;
 
@@ -64,7 +64,7 @@ impl Owners {
         of: &'static Type,
         live: &Value,
         applied: &Applied,
-    ) -> Result<Value, Failure> {
+    ) -> Result<Value, ApiFailure> {
         let root = Place::Object(of);
         if self.appliers.is_empty() {
             let mut unowned = root.fields(live);
@@ -73,7 +73,7 @@ impl Owners {
         }
         let old = self.appliers.remove(applied.manager);
         if self.appliers.len() >= MAX_MANAGERS {
-            return Err(Failure::bad_request(format!(
+            return Err(ApiFailure::bad_request(format!(
                 "an object has at most {MAX_MANAGERS} field managers"
             )));
         }
@@ -108,7 +108,7 @@ impl Owners {
         manager: &str,
         is_forced: bool,
         versions: [&Value; 2],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiFailure> {
         let appliers = self.appliers.iter_mut().filter(|(name, _)| *name != manager);
         let appliers = appliers.map(|(name, owned)| (format!("{name:?}"), is_forced, owned));
         let updaters = self.updaters.iter_mut().map(|(name, owned)| {
@@ -128,7 +128,7 @@ impl Owners {
             }
         }
         self.updaters.retain(|_, owned| !owned.is_empty());
-        if conflicts.is_empty() { Ok(()) } else { Err(Failure::conflicts(&conflicts)) }
+        if conflicts.is_empty() { Ok(()) } else { Err(ApiFailure::conflicts(&conflicts)) }
     }
 
     /// Records a write that is not an apply.

@@ -9,7 +9,7 @@ use shoal_model::spec::routes::middleware::Middleware;
 
 use super::each;
 use super::ingress_annotations::{Annotations, field_of};
-use super::ingress_middlewares::Step;
+use super::ingress_middlewares::MiddlewareStep;
 use super::ingress_paths::PathMatcher;
 use crate::failure::Findings;
 use crate::json::{Json, hash, plain};
@@ -179,7 +179,7 @@ impl<'a> Builder<'a> {
     fn redirect_secured_hosts(
         &mut self,
         matcher: &PathMatcher<'_>,
-        chain: &[Step],
+        chain: &[MiddlewareStep],
         target: &RouteTarget,
     ) {
         let Some(step) = self.annotations.https_redirect(true) else { return };
@@ -212,8 +212,11 @@ impl<'a> Builder<'a> {
         let hosts = BTreeSet::from_iter(rules.iter().map(|rule| rule["host"].text()));
         for host in &hosts {
             if let Some(root) = self.annotations.middlewares.get("app-root") {
-                let step =
-                    Step::redirect("app-root", &format!("$scheme://$http_host{root}"), "302");
+                let step = MiddlewareStep::redirect(
+                    "app-root",
+                    &format!("$scheme://$http_host{root}"),
+                    "302",
+                );
                 self.add_routers(host, &PathMatcher::root(), &[step], None);
             }
             let other = host.strip_prefix("www.").map_or(format!("www.{host}"), str::to_owned);
@@ -222,7 +225,7 @@ impl<'a> Builder<'a> {
                 && !hosts.contains(other.as_str())
             {
                 let to = format!("$scheme://{host}$port_suffix$request_uri");
-                let step = Step::redirect("from-to-www-redirect", &to, "308");
+                let step = MiddlewareStep::redirect("from-to-www-redirect", &to, "308");
                 self.add_routers(&other, &PathMatcher::any(), &[step], None);
             }
         }
@@ -232,7 +235,7 @@ impl<'a> Builder<'a> {
         &mut self,
         host: &str,
         matcher: &PathMatcher<'_>,
-        chain: &[Step],
+        chain: &[MiddlewareStep],
         target: Option<&RouteTarget>,
     ) {
         // A router with a certificate resolver serves only HTTPS.
@@ -284,7 +287,11 @@ impl<'a> Builder<'a> {
     }
 
     /// Defines a middleware, and returns its name. Routers share the middlewares that have the same options.
-    fn define(&mut self, ingress: &str, Step { annotation, kind, options }: &Step) -> String {
+    fn define(
+        &mut self,
+        ingress: &str,
+        MiddlewareStep { annotation, kind, options }: &MiddlewareStep,
+    ) -> String {
         let borrowed = options.iter().map(|(option, value)| (*option, value.as_str()));
         if let Err(reason) = Middleware::parse(kind, borrowed.collect()) {
             self.invalid.insert(*annotation, reason);

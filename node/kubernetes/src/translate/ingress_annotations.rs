@@ -8,7 +8,7 @@ use shoal_model::spec::routes::range::parse_ranges;
 use shoal_model::spec::routes::{HTTP_ENTRY_POINTS, HTTPS_ENTRY_POINTS};
 use shoal_model::units::parse_size;
 
-use super::ingress_middlewares::{MiddlewareAnnotations, Step};
+use super::ingress_middlewares::{MiddlewareAnnotations, MiddlewareStep};
 use super::ingress_paths::PathMatcher;
 use crate::failure::Findings;
 use crate::json::Json;
@@ -177,9 +177,9 @@ impl<'a> Annotations<'a> {
     }
 
     /// The redirect to HTTPS. By default the hosts under `tls` have it, if they are served over both schemes.
-    pub(super) fn https_redirect(&self, has_tls: bool) -> Option<Step> {
+    pub(super) fn https_redirect(&self, has_tls: bool) -> Option<MiddlewareStep> {
         let is_default = self.redirects_tls_hosts && has_tls && self.http && self.https;
-        let step = Step::new("ssl-redirect", "redirectscheme");
+        let step = MiddlewareStep::new("ssl-redirect", "redirectscheme");
         (self.redirects_all_hosts || is_default)
             .then(|| step.with("scheme", "https").with("permanent", "true"))
     }
@@ -191,18 +191,19 @@ impl<'a> Annotations<'a> {
         host: &str,
         matcher: &PathMatcher<'_>,
         has_tls: bool,
-    ) -> Vec<Step> {
+    ) -> Vec<MiddlewareStep> {
         let mut chain = Vec::new();
         chain.extend(self.https_redirect(has_tls));
         if let Some(ranges) = self.allowed_sources {
             chain.push(
-                Step::new("allowlist-source-range", "ipallowlist").with("sourcerange", ranges),
+                MiddlewareStep::new("allowlist-source-range", "ipallowlist")
+                    .with("sourcerange", ranges),
             );
         }
         if self.max_body_bytes > 0 {
             let limit = self.max_body_bytes.to_string();
             chain.push(
-                Step::new("proxy-body-size", "buffering")
+                MiddlewareStep::new("proxy-body-size", "buffering")
                     .with("maxrequestbodybytes", limit.as_str()),
             );
         }

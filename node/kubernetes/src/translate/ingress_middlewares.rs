@@ -43,14 +43,14 @@ const DEPENDENCIES: [(&str, &str); 9] = [
 ];
 
 /// A middleware, in the terms of route labels.
-pub(super) struct Step {
+pub(super) struct MiddlewareStep {
     /// The annotation to blame if the middleware is invalid.
     pub(super) annotation: &'static str,
     pub(super) kind: &'static str,
     pub(super) options: BTreeMap<&'static str, String>,
 }
 
-impl Step {
+impl MiddlewareStep {
     pub(super) fn new(annotation: &'static str, kind: &'static str) -> Self {
         Self { annotation, kind, options: BTreeMap::new() }
     }
@@ -129,23 +129,24 @@ impl<'a> MiddlewareAnnotations<'a> {
         Some(name.strip_prefix(&format!("{namespace}/")).unwrap_or(name))
     }
 
-    pub(super) fn redirect(&self) -> Option<Step> {
+    pub(super) fn redirect(&self) -> Option<MiddlewareStep> {
         [("temporal-redirect", "302"), ("permanent-redirect", "301")].into_iter().find_map(
             |(name, default)| {
                 let status = self.get(&format!("{name}-code")).unwrap_or(default);
-                Some(Step::redirect(name, self.get(name)?, status))
+                Some(MiddlewareStep::redirect(name, self.get(name)?, status))
             },
         )
     }
 
-    pub(super) fn basic_auth(&self, namespace: &str) -> Option<Step> {
+    pub(super) fn basic_auth(&self, namespace: &str) -> Option<MiddlewareStep> {
         let document = names::document_of("Secret", namespace, self.secret(namespace)?);
         let is_map = self.get("auth-secret-type") == Some("auth-map");
-        let step = Step::new("auth-secret", "passwordfile").with("document", document.as_str());
+        let step =
+            MiddlewareStep::new("auth-secret", "passwordfile").with("document", document.as_str());
         Some(step.with("map", is_map.then_some("true")).with("realm", self.get("auth-realm")))
     }
 
-    pub(super) fn external_auth(&self, host: &str) -> Option<Step> {
+    pub(super) fn external_auth(&self, host: &str) -> Option<MiddlewareStep> {
         // The rule's host stands in for the client's, so that a client cannot choose the authentication service. With a
         // wildcard or no host, the address is invalid.
         let mut address = self.get("auth-url")?.to_owned();
@@ -156,7 +157,7 @@ impl<'a> MiddlewareAnnotations<'a> {
         {
             address = format!("{scheme}://{host}{path}");
         }
-        let step = Step::new("auth-url", "authrequest")
+        let step = MiddlewareStep::new("auth-url", "authrequest")
             .with("address", address.as_str())
             .with("method", self.get("auth-method"))
             .with("authresponseheaders", self.get("auth-response-headers"));
@@ -174,13 +175,15 @@ impl<'a> MiddlewareAnnotations<'a> {
         Some(format!("{url}{separator}{parameter}$scheme://$http_host$escaped_request_uri"))
     }
 
-    pub(super) fn headers(&self) -> impl Iterator<Item = Step> {
+    pub(super) fn headers(&self) -> impl Iterator<Item = MiddlewareStep> {
         [
             ("upstream-vhost", "customrequestheaders.host"),
             ("x-forwarded-prefix", "customrequestheaders.x-forwarded-prefix"),
         ]
         .into_iter()
-        .filter_map(|(name, option)| Some(Step::new(name, "headers").with(option, self.get(name)?)))
+        .filter_map(|(name, option)| {
+            Some(MiddlewareStep::new(name, "headers").with(option, self.get(name)?))
+        })
     }
 
     /// ingress-nginx ignores a target that is the rule's own path.
@@ -188,7 +191,7 @@ impl<'a> MiddlewareAnnotations<'a> {
         self.get("rewrite-target").filter(|target| *target != path)
     }
 
-    pub(super) fn rewrite(&self, path: &str, pattern: &str) -> Option<Step> {
+    pub(super) fn rewrite(&self, path: &str, pattern: &str) -> Option<MiddlewareStep> {
         let target = self.rewrite_target(path)?;
         // Otherwise a group could decide whether the result is a path or a redirect.
         let is_anchored = ["/", "http://", "https://", "$scheme://"]
@@ -196,14 +199,14 @@ impl<'a> MiddlewareAnnotations<'a> {
             .any(|start| target.starts_with(start));
         let target = if is_anchored { target.to_owned() } else { format!("/{target}") };
         Some(
-            Step::new("rewrite-target", "rewrite")
+            MiddlewareStep::new("rewrite-target", "rewrite")
                 .with("regex", pattern)
                 .with("target", target.as_str()),
         )
     }
 
-    pub(super) fn canary(&self) -> Step {
-        Step::new("canary", "canary")
+    pub(super) fn canary(&self) -> MiddlewareStep {
+        MiddlewareStep::new("canary", "canary")
             .with("weight", self.get("canary-weight").unwrap_or("0"))
             .with("total", self.get("canary-weight-total"))
             .with("header", self.get("canary-by-header"))

@@ -40,7 +40,7 @@ pub use volumes::{claims_in_use, template_claims};
 pub use workload::{images_to_resolve, pull_secrets};
 
 use crate::admit::{Admitted, convert};
-use crate::failure::{Failure, Findings};
+use crate::failure::{ApiFailure, Findings};
 use crate::json::Json;
 use crate::resources::{Resource, Storage};
 use crate::stored::template_path;
@@ -80,7 +80,7 @@ pub fn translate(
     resource: &Resource,
     admitted: &mut Admitted,
     context: &Context,
-) -> Result<Translation, Failure> {
+) -> Result<Translation, ApiFailure> {
     let mut findings = Findings::default();
     let object = &admitted.stored.object;
     let definition = |definition| Translation::Document(Some(definition));
@@ -106,7 +106,10 @@ pub fn translate(
         }
         _ if resource.storage == Storage::Workload => {
             let Admitted { stored, manifest: Some(manifest), replicas, .. } = admitted else {
-                return Err(Failure::new(500, "the workload does not match the table of fields"));
+                return Err(ApiFailure::new(
+                    500,
+                    "the workload does not match the table of fields",
+                ));
             };
             let replicas = replicas.unwrap_or(1);
             Translation::Service(workload::service(

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use shoal_model::io::answers::{Availability, MemberInfo};
 
 use super::{State, Workload, computed, condition};
-use crate::failure::Failure;
+use crate::failure::ApiFailure;
 use crate::json::Json;
 use crate::resources::Resource;
 use crate::translate::misreads_empty_label;
@@ -115,9 +115,9 @@ pub fn node_spec(
     member: &MemberInfo,
     changed: &Value,
     workloads: &[Workload],
-) -> Result<Value, Failure> {
+) -> Result<Value, ApiFailure> {
     let refuse = |path: &str, reason: &str| {
-        Err(Failure::invalid(
+        Err(ApiFailure::invalid(
             Resource::known("Node"),
             &member.name,
             path,

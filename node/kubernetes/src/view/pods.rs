@@ -13,7 +13,7 @@ use super::reasons::{Meaning, is_ordinary_wait, meaning, reword};
 use super::replicas::{Replica, Stage};
 use super::{State, Workload, computed, condition, owner, workloads};
 use crate::admit::JOB_NAME;
-use crate::failure::Failure;
+use crate::failure::ApiFailure;
 use crate::json::{Json, hash};
 use crate::stored::template_of;
 use crate::{names, time};
@@ -307,14 +307,14 @@ impl Location {
     ///
     /// # Errors
     /// The pod has no such container.
-    pub fn container(&self, name: &str) -> Result<(&Value, String), Failure> {
+    pub fn container(&self, name: &str) -> Result<(&Value, String), ApiFailure> {
         self.find(name).map(|container| (container.spec, container.key))
     }
 
-    fn find(&self, name: &str) -> Result<Container<'_>, Failure> {
+    fn find(&self, name: &str) -> Result<Container<'_>, ApiFailure> {
         let mut all = containers::all(&self.pod["spec"], self.reported.as_ref()).into_iter();
         all.find(|container| name.is_empty() || container.spec["name"] == name).ok_or_else(|| {
-            Failure::bad_request(format!(
+            ApiFailure::bad_request(format!(
                 "container {name} is not valid for pod {}",
                 self.pod.name()
             ))
@@ -325,7 +325,7 @@ impl Location {
     ///
     /// # Errors
     /// There is no such container or run.
-    pub fn run(&self, name: &str, is_previous: bool) -> Result<(NodeId, String), Failure> {
+    pub fn run(&self, name: &str, is_previous: bool) -> Result<(NodeId, String), ApiFailure> {
         let container = self.find(name)?;
         let (task, run) = match container.reported.map(|status| (&status.state, status.restarts)) {
             Some((RunState::Waiting, _)) if !is_previous => (None, ""),
@@ -337,7 +337,7 @@ impl Location {
         let named =
             format!("container {:?} in pod {:?}", container.spec["name"].text(), self.pod.name());
         let (node, main) = task.ok_or_else(|| {
-            Failure::bad_request(if is_previous {
+            ApiFailure::bad_request(if is_previous {
                 format!("previous terminated {named} not found")
             } else {
                 format!("{named} is waiting to start")

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::series::{Series, Source, SourceKey, have_same_hosts, sources};
 use super::{State, events_api};
-use crate::failure::Failure;
+use crate::failure::ApiFailure;
 use crate::json::{Json, estimate_bytes};
 use crate::names::{POD_INDEX, POD_NAME};
 use crate::resources::{EVENTS, Resource, Target};
@@ -75,7 +75,7 @@ impl Selection {
 
     /// # Errors
     /// A selector is invalid.
-    pub fn parse(target: &Target, labels: &str, fields: &str) -> Result<Self, Failure> {
+    pub fn parse(target: &Target, labels: &str, fields: &str) -> Result<Self, ApiFailure> {
         let fields = match target.resource.group {
             EVENTS => events_api::to_core_selector(fields),
             _ => fields.to_owned(),

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use super::pool::Outgoing;
 use super::replay::{Recording, Replay};
-use super::replicas::{Failure, Outcome, ReplicaClient, UpstreamError, build_request};
+use super::replicas::{Outcome, ReplicaClient, ReplicaFailure, UpstreamError, build_request};
 use super::stalls::Upload;
 
 /// Maximum number of attempts per request.
@@ -127,7 +127,7 @@ impl<'a> Attempts<'a> {
             .take()
             .and_then(|body| build_request(self.head, headers, replica, body, scheme));
         let Some(request) = request else {
-            return Err(UpstreamError { kind: Failure::InvalidUri, reason: String::new() });
+            return Err(UpstreamError { kind: ReplicaFailure::InvalidUri, reason: String::new() });
         };
         let is_read_only = self.head.method.is_safe() && self.recording.is_none();
         tokio::select! {
@@ -138,13 +138,19 @@ impl<'a> Attempts<'a> {
     }
 
     /// Prepares the next attempt, if there can be one.
-    pub(super) fn record_failure(&mut self, replica: Ipv4Addr, failure: Failure, is_sticky: bool) {
-        let has_taken_effect = failure == Failure::InvalidResponse && !self.head.method.is_safe();
+    pub(super) fn record_failure(
+        &mut self,
+        replica: Ipv4Addr,
+        failure: ReplicaFailure,
+        is_sticky: bool,
+    ) {
+        let has_taken_effect =
+            failure == ReplicaFailure::InvalidResponse && !self.head.method.is_safe();
         if self.body.is_none() && self.head.method.is_idempotent() && !has_taken_effect {
             let body = self.recording.as_ref().map_or(Some(Replay::default()), Recording::rewind);
             self.body = body.map(Either::Right);
         }
-        if failure == Failure::Unreachable {
+        if failure == ReplicaFailure::Unreachable {
             self.tried.push(replica);
         } else if is_sticky && !self.needs_fresh_connection {
             // A stale pooled connection is no reason to move a session.

@@ -36,7 +36,7 @@ use super::open_requests::{RequestLimiter, RequestPermit};
 use super::origin::Origin;
 use super::password_files::PasswordFiles;
 use super::relay::{Tunnel, relay_response};
-use super::replicas::{Failure, ReplicaClient};
+use super::replicas::{ReplicaClient, ReplicaFailure};
 use super::routing::{self, LoadBalancer, ReplicaGuard, RequestView};
 use super::stalls::{Stalled, Upload};
 use super::sticky::Session;
@@ -217,7 +217,7 @@ impl Forwarder {
         {
             Err(refused) => refused,
             Ok(()) if body.size_hint().lower() > edits.limits.request as u64 => {
-                failure_response(routed, Failure::BodyTooLarge)
+                failure_response(routed, ReplicaFailure::BodyTooLarge)
             }
             Ok(()) => self.forward(config, target, head, Some(body), permit, &mut edits).await,
         };
@@ -403,10 +403,10 @@ impl Forwarder {
             if let Err(error) = &sent
                 && matches!(
                     error.kind,
-                    Failure::BodyTooLarge
-                        | Failure::InvalidBody
-                        | Failure::StalledBody
-                        | Failure::InvalidUri
+                    ReplicaFailure::BodyTooLarge
+                        | ReplicaFailure::InvalidBody
+                        | ReplicaFailure::StalledBody
+                        | ReplicaFailure::InvalidUri
                 )
             {
                 return failure_response(routed, error.kind);
@@ -434,7 +434,7 @@ impl Forwarder {
                         "a replica did not respond to a request"
                     );
                     last_failure = Some(failure.kind);
-                    if failure.kind == Failure::Unreachable {
+                    if failure.kind == ReplicaFailure::Unreachable {
                         self.balancer.mark_unreachable(replica);
                     }
                     attempts.record_failure(*replica.ip(), failure.kind, session.is_some());
@@ -474,22 +474,22 @@ fn find_route<'a>(
     }
 }
 
-fn failure_response(routed: &ServiceRoute, failure: Failure) -> Response<ResponseBody> {
+fn failure_response(routed: &ServiceRoute, failure: ReplicaFailure) -> Response<ResponseBody> {
     let replica = |fault: &str| {
         (StatusCode::BAD_GATEWAY, format!("a replica of service '{}' {fault}", routed.name))
     };
     let (status, text) = match failure {
-        Failure::Unreachable | Failure::Closed => replica("did not respond"),
-        Failure::Handshake => replica("did not complete the TLS handshake"),
-        Failure::InvalidResponse => replica("sent a response that is not valid HTTP"),
-        Failure::BodyTooLarge => {
+        ReplicaFailure::Unreachable | ReplicaFailure::Closed => replica("did not respond"),
+        ReplicaFailure::Handshake => replica("did not complete the TLS handshake"),
+        ReplicaFailure::InvalidResponse => replica("sent a response that is not valid HTTP"),
+        ReplicaFailure::BodyTooLarge => {
             (StatusCode::PAYLOAD_TOO_LARGE, "the request body is too large".to_owned())
         }
-        Failure::StalledBody => (StatusCode::REQUEST_TIMEOUT, Stalled.to_string()),
-        Failure::InvalidUri => {
+        ReplicaFailure::StalledBody => (StatusCode::REQUEST_TIMEOUT, Stalled.to_string()),
+        ReplicaFailure::InvalidUri => {
             (StatusCode::BAD_REQUEST, "the request URI cannot be forwarded".to_owned())
         }
-        Failure::InvalidBody => {
+        ReplicaFailure::InvalidBody => {
             (StatusCode::BAD_REQUEST, "the request body is malformed".to_owned())
         }
     };

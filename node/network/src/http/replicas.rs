@@ -45,12 +45,12 @@ const KEEPALIVE_RETRIES: u32 = 14;
 /// Why a replica did not respond.
 #[derive(Debug)]
 pub(super) struct UpstreamError {
-    pub(super) kind: Failure,
+    pub(super) kind: ReplicaFailure,
     pub(super) reason: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum ReplicaFailure {
     /// The connection could not be established, or the replica no longer exists.
     Unreachable,
     Closed,
@@ -181,7 +181,7 @@ impl ReplicaClient {
 
 impl UpstreamError {
     pub(super) fn unreachable(reason: impl ToString) -> Self {
-        Self { kind: Failure::Unreachable, reason: reason.to_string() }
+        Self { kind: ReplicaFailure::Unreachable, reason: reason.to_string() }
     }
 }
 
@@ -210,7 +210,7 @@ async fn connect_http1(
         let handshake =
             async { timeout(HEAD_TIMEOUT, task_tls::connector()?.connect(name, stream)).await? };
         let failed = |error: std::io::Error| UpstreamError {
-            kind: Failure::Handshake,
+            kind: ReplicaFailure::Handshake,
             reason: error.to_string(),
         };
         Connection::new(handshake.await.map_err(failed)?, resets_on_drop).await
@@ -222,11 +222,11 @@ async fn connect_http1(
 
 fn upstream_error(error: &hyper::Error) -> UpstreamError {
     let kind = match error.source() {
-        Some(cause) if cause.is::<LengthLimitError>() => Failure::BodyTooLarge,
-        Some(cause) if cause.is::<Stalled>() => Failure::StalledBody,
-        Some(cause) if error.is_user() && cause.is::<hyper::Error>() => Failure::InvalidBody,
-        _ if error.is_parse() => Failure::InvalidResponse,
-        _ => Failure::Closed,
+        Some(cause) if cause.is::<LengthLimitError>() => ReplicaFailure::BodyTooLarge,
+        Some(cause) if cause.is::<Stalled>() => ReplicaFailure::StalledBody,
+        Some(cause) if error.is_user() && cause.is::<hyper::Error>() => ReplicaFailure::InvalidBody,
+        _ if error.is_parse() => ReplicaFailure::InvalidResponse,
+        _ => ReplicaFailure::Closed,
     };
     UpstreamError { kind, reason: with_causes(error) }
 }

@@ -50,11 +50,11 @@ impl Depth {
 pub(super) struct Schedule {
     /// The path of each kind whose turn was last.
     cursors: [PathId; 3],
-    failing: BTreeMap<PathId, Failure>,
+    failing: BTreeMap<PathId, PathFailure>,
 }
 
 #[derive(Debug)]
-struct Failure {
+struct PathFailure {
     since: Instant,
     count: u32,
     /// Set once the failure is confirmed.
@@ -98,7 +98,7 @@ impl Schedule {
         if others.count() >= MAX_FAILING {
             return;
         }
-        let failure = self.failing.entry(target.id).or_insert(Failure {
+        let failure = self.failing.entry(target.id).or_insert(PathFailure {
             since: now,
             count: 0,
             warning: None,

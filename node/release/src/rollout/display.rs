@@ -5,7 +5,7 @@ use shoal_model::io::answers::describe_check_output;
 use shoal_model::io::progress::{ProgressState, ServiceProgress};
 
 use super::{Rollout, Stage};
-use crate::step::{Change, Step, Work};
+use crate::step::{Change, DeployStep, Work};
 use crate::watch::{Health, Watch};
 
 impl Rollout {
@@ -48,13 +48,18 @@ impl Rollout {
     }
 }
 
-fn describe_order(step: &Step) -> Option<String> {
+fn describe_order(step: &DeployStep) -> Option<String> {
     let migrations = step.migrations.iter().map(|name| format!("the migration of {name}"));
     let awaited = Vec::from_iter(step.after.iter().cloned().chain(migrations));
     (!awaited.is_empty()).then(|| format!("after {}", awaited.join(", ")))
 }
 
-fn describe_watch(step: &Step, watch: &Watch, progress: &ServiceProgress, now: Instant) -> String {
+fn describe_watch(
+    step: &DeployStep,
+    watch: &Watch,
+    progress: &ServiceProgress,
+    now: Instant,
+) -> String {
     let ServiceProgress { ready, desired, outdated, detail, hosts, state, .. } = progress;
     let word = if *state == ProgressState::Completed || step.work == Work::Migration {
         "done"

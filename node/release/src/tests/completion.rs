@@ -70,7 +70,8 @@ fn a_task_that_failed_before_the_change_is_not_blamed() {
 #[test]
 fn the_command_watches_the_tasks_itself_only_if_the_cluster_has_tolerated_a_failure() {
     for has_failed in [false, true] {
-        let mut cluster = Cluster::new(vec![Step { watch: MONITOR, ..stateless("web", &[]) }]);
+        let mut cluster =
+            Cluster::new(vec![DeployStep { watch: MONITOR, ..stateless("web", &[]) }]);
         cluster.pass(Millis(0));
         let failure = TaskFailure {
             task: "a".into(),
@@ -91,6 +92,7 @@ fn the_command_watches_the_tasks_itself_only_if_the_cluster_has_tolerated_a_fail
 fn a_service_whose_volume_a_job_prepares_is_stored_with_that_job() {
     let job = step("prepare", Change::Create, Work::Migration, &[]);
     let web = step("web", Change::Create, Work::OpensData, &["prepare"]);
-    let mut cluster = Cluster::new(vec![job, Step { left_to_cluster: web.after.clone(), ..web }]);
+    let mut cluster =
+        Cluster::new(vec![job, DeployStep { left_to_cluster: web.after.clone(), ..web }]);
     assert!(cluster.pass(Millis(0)).ends_with("submit web"));
 }

@@ -6,7 +6,7 @@ use membership::id::NodeId;
 use membership::time::Millis;
 use shoal_model::io::volumes::{Origin, PromotionRequest, Takeover};
 
-use super::{FETCH_INTERVAL, POLL_TIMEOUT, Poll, Promotion, Step};
+use super::{FETCH_INTERVAL, POLL_TIMEOUT, Poll, Promotion, PromotionStep};
 use crate::bundle::Bundle;
 use crate::disk::Inspection;
 use crate::election::{Choice, Election, Responses};
@@ -25,7 +25,8 @@ fn live_writer(params: &PromotionRequest) -> Option<NodeId> {
 impl Promotion {
     /// Whether a poll is still in progress. A host that has gone down during a long one is not waited for.
     fn awaits_responses(&mut self, params: &PromotionRequest, context: &mut Context) -> bool {
-        let Step::Electing { poll: Some(Poll { pending, .. }), .. } = &mut self.step else {
+        let PromotionStep::Electing { poll: Some(Poll { pending, .. }), .. } = &mut self.step
+        else {
             return false;
         };
         if !pending.is_empty() && context.is_due(self.polled_at + POLL_TIMEOUT) {
@@ -37,7 +38,7 @@ impl Promotion {
 
     /// `None` if this election has not asked the other hosts.
     fn responses(&self) -> Option<&Responses> {
-        let Step::Electing { poll: Some(poll), .. } = &self.step else { return None };
+        let PromotionStep::Electing { poll: Some(poll), .. } = &self.step else { return None };
         Some(&poll.responses)
     }
 
@@ -53,7 +54,7 @@ impl Promotion {
 }
 
 impl Bundle {
-    /// Advances a promotion in [`Step::Electing`] whose inspection has arrived. It stays in that step while it waits for a poll or
+    /// Advances a promotion in [`PromotionStep::Electing`] whose inspection has arrived. It stays in that step while it waits for a poll or
     /// for the disk.
     pub(super) fn elect(
         &mut self,
@@ -226,7 +227,7 @@ impl Bundle {
         let has_asked_anyone = !started.pending.is_empty();
         promotion.slow.extend(silent);
         promotion.polled_at = at;
-        if let Step::Electing { poll, .. } = &mut promotion.step {
+        if let PromotionStep::Electing { poll, .. } = &mut promotion.step {
             *poll = Some(started);
         }
         has_asked_anyone
@@ -270,12 +271,13 @@ impl Bundle {
         promotion.source = None;
         self.standby.disconnect(context);
         let Some(restore) = promotion.pending_restore() else {
-            promotion.step = Step::Marking { origin, create, started: false };
+            promotion.step = PromotionStep::Marking { origin, create, started: false };
             return;
         };
         self.close_senders(context);
         if self.start_on_disk(restore, context) {
-            promotion.step = Step::Restoring(Origin { replaced: true, lost: None, ..origin });
+            promotion.step =
+                PromotionStep::Restoring(Origin { replaced: true, lost: None, ..origin });
         }
     }
 

@@ -2,7 +2,7 @@
 
 use membership::time::Instant;
 
-use super::{Protocol, Sender, SentRound, Step};
+use super::{Protocol, Sender, SenderStep, SentRound};
 use crate::Context;
 use crate::bundle::Bundle;
 use crate::job::{JobResult, StreamId};
@@ -49,7 +49,7 @@ impl Sender {
 
     fn may_send_heartbeat(&self, offer: Option<&Offer>) -> bool {
         // These steps are writing their own frames to the connection.
-        if matches!(self.step, Step::SendingBulk { .. } | Step::Sending) {
+        if matches!(self.step, SenderStep::SendingBulk { .. } | SenderStep::Sending) {
             return false;
         }
         // A member that has got nothing, and will get nothing for now, should time out and look for another source.

@@ -5,9 +5,9 @@ use shoal_model::spec::volume_policy::MAX_FREEZE;
 use shoal_model::spec::volume_size::SIZE;
 
 use super::heartbeat::Haste;
-use super::{Attempt, Sender, SentRound, Source, Step};
+use super::{Attempt, Sender, SenderStep, SentRound, Source};
 use crate::bundle::Bundle;
-use crate::job::{Snapshot, StreamId};
+use crate::job::{SnapshotOutcome, StreamId};
 use crate::standby::RECENT_STOP;
 use crate::{Context, QUICK_RETRY, RETRY};
 
@@ -25,36 +25,36 @@ impl Bundle {
         stream: StreamId,
         sender: &mut Sender,
         attempt: Attempt,
-        snapshot: Snapshot,
+        snapshot: SnapshotOutcome,
         context: &mut Context,
     ) -> Result<(), &'static str> {
         let at = context.now.at;
         // The count of consecutive failures is reset here, and restored below if this snapshot has failed too.
         let earlier_failures = std::mem::take(&mut sender.failed_freezes);
         match snapshot {
-            Snapshot::Taken { frozen } => {
+            SnapshotOutcome::Taken { frozen } => {
                 self.note_comparison(sender, attempt, Millis::ZERO, at);
                 self.send_snapshot(stream, sender, attempt, Some(frozen), context)?;
             }
-            Snapshot::Captured { frozen, age, is_verifying } => {
+            SnapshotOutcome::Captured { frozen, age, is_verifying } => {
                 sender.advance_preparation(is_verifying, attempt.final_position.is_some());
                 self.note_comparison(sender, attempt, age, at);
                 let frozen = (frozen > Millis::ZERO).then_some(frozen);
                 self.send_snapshot(stream, sender, attempt, frozen, context)?;
             }
-            Snapshot::Unchanged => {
+            SnapshotOutcome::Unchanged => {
                 self.note_comparison(sender, attempt, Millis::ZERO, at);
                 let is_news = sender.pacing.note_unchanged(at, &mut context.comparison_budget);
                 if is_news || attempt.is_awaited {
                     sender.haste = sender.haste.max(Haste::ReportUnchanged);
                 }
             }
-            Snapshot::TooLarge => self.fall_back_to_bulk(sender, attempt.max_freeze, at),
-            Snapshot::NoCgroup if earlier_failures >= MAX_FAILED_FREEZES => {
+            SnapshotOutcome::TooLarge => self.fall_back_to_bulk(sender, attempt.max_freeze, at),
+            SnapshotOutcome::NoCgroup if earlier_failures >= MAX_FAILED_FREEZES => {
                 self.primary.read_problem = Some(NO_CGROUP.to_owned());
                 return Err(NO_CGROUP);
             }
-            Snapshot::NoCgroup | Snapshot::Disturbed { .. } => {
+            SnapshotOutcome::NoCgroup | SnapshotOutcome::Disturbed { .. } => {
                 sender.failed_freezes = earlier_failures.saturating_add(1);
                 match attempt.final_position {
                     Some(_) => self.retry_final_round(sender, at),
@@ -104,7 +104,7 @@ impl Bundle {
     /// The changes could not be read within `max_freeze`. If the policy allows no longer freeze, the operator is told.
     fn fall_back_to_bulk(&mut self, sender: &mut Sender, max_freeze: Millis, at: Instant) {
         self.pause_after_freeze(sender, max_freeze, at);
-        sender.step = Step::NeedsBulk;
+        sender.step = SenderStep::NeedsBulk;
         if max_freeze < self.policy().max_freeze() {
             return;
         }
@@ -145,12 +145,12 @@ impl Bundle {
     fn retry_live_round(
         &mut self,
         sender: &mut Sender,
-        snapshot: Snapshot,
+        snapshot: SnapshotOutcome,
         max_freeze: Millis,
         at: Instant,
     ) {
         sender.retry_at = at + QUICK_RETRY;
-        if let Snapshot::Disturbed { frozen } = snapshot {
+        if let SnapshotOutcome::Disturbed { frozen } = snapshot {
             self.pause_after_freeze(sender, frozen, at);
             sender.pacing.note_failed_freeze(max_freeze);
         }

@@ -4,10 +4,10 @@ use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::VolumeAssignment;
 
-use super::{Shortage, Standby, Step, Transfer};
+use super::{Shortage, Standby, StandbyStep, Transfer};
 use crate::bundle::Bundle;
 use crate::freshness::Freshness;
-use crate::job::{Failure, Job, JobResult, Outcome, StreamId};
+use crate::job::{Job, JobFailure, JobResult, Outcome, StreamId};
 use crate::message::{DatedRound, Request, Response, UNKNOWN_TIME};
 use crate::reuse::Reuse;
 use crate::{Context, Owner, ROUND_INTERVAL};
@@ -56,7 +56,7 @@ impl Standby {
             freshness.heard_at = at;
         }
         match (link.step, outcome) {
-            (Step::Applying(Transfer::Round(round)), _) => {
+            (StandbyStep::Applying(Transfer::Round(round)), _) => {
                 self.note_applied(round, context);
                 Next::Confirm(round)
             }
@@ -145,13 +145,13 @@ impl Bundle {
         };
         let Some(link) = &mut self.standby.link else { return };
         match next {
-            Next::Receive => link.step = Step::Receiving,
+            Next::Receive => link.step = StandbyStep::Receiving,
             Next::Confirm(round) => {
-                link.step = Step::Receiving;
+                link.step = StandbyStep::Receiving;
                 self.confirm_round(source, round, context);
             }
             Next::Apply(transfer) => {
-                (link.step, link.complete) = (Step::Announced(transfer), false);
+                (link.step, link.complete) = (StandbyStep::Announced(transfer), false);
                 return;
             }
             Next::Fail(reason) => return self.standby.fail(reason, context),
@@ -164,15 +164,15 @@ impl Bundle {
     }
 
     /// If the failure is a lack of space, delays the next stream. The source hears of a full disk, because another host may have room.
-    fn note_shortage(&mut self, source: NodeId, failure: &Failure, context: &mut Context) {
-        if matches!(failure, Failure::NoSpace | Failure::ImageFull) {
+    fn note_shortage(&mut self, source: NodeId, failure: &JobFailure, context: &mut Context) {
+        if matches!(failure, JobFailure::NoSpace | JobFailure::ImageFull) {
             // Moving the data aside takes no space, and lists it as a conflict copy that an operator can delete.
             if self.standby.link.as_ref().is_some_and(|link| link.reuses_data) {
                 return self.standby.reuse.give_up();
             }
             self.standby.no_space = Some(Shortage { since: context.now.at, free: None });
         }
-        if *failure == Failure::NoSpace {
+        if *failure == JobFailure::NoSpace {
             let request = Request::NoSpace { volume: self.name() };
             context.start(&self.volumes, Owner::Detached, Job::Notify { to: source, request });
         }

@@ -4,7 +4,7 @@ use super::*;
 
 fn verified_link(at: Instant) -> Link {
     Link {
-        step: Step::Receiving,
+        step: StandbyStep::Receiving,
         verified_at: Some(at),
         ..Link::new(StreamId(1), false, None, Instant(0))
     }

@@ -6,8 +6,8 @@ use shoal_model::spec::volume_policy::INTERVAL;
 use super::*;
 
 const PEER: NodeId = NodeId(2);
-const SIZED: Snapshot =
-    Snapshot::Captured { frozen: Millis::ZERO, age: Millis::ZERO, is_verifying: false };
+const SIZED: SnapshotOutcome =
+    SnapshotOutcome::Captured { frozen: Millis::ZERO, age: Millis::ZERO, is_verifying: false };
 
 /// The behaviour of every volume of a writer, and of its standby. Times are in milliseconds.
 #[derive(Clone, Copy)]
@@ -18,7 +18,7 @@ struct Load {
     /// Until this time, the writes are constant instead.
     burst: u64,
     /// The result of a comparison that finds changes.
-    snapshot: Snapshot,
+    snapshot: SnapshotOutcome,
     comparison: u64,
     /// From the snapshot to the confirmation.
     transfer: u64,
@@ -42,7 +42,7 @@ const LIGHT: Load = Load {
     asked_at: None,
     interval: None,
 };
-const PLAIN: Load = Load { snapshot: Snapshot::Taken { frozen: Millis(5) }, ..LIGHT };
+const PLAIN: Load = Load { snapshot: SnapshotOutcome::Taken { frozen: Millis(5) }, ..LIGHT };
 
 /// The times at which a writer's jobs have begun.
 #[derive(Default)]
@@ -124,7 +124,7 @@ fn run_writer(load: Load, until: u64) -> Log {
                     let (_, read_at) = streams.get_mut(&stream).unwrap();
                     let period = if *read_at < load.burst { 10 } else { load.period };
                     let written_at = (*read_at / period + 1) * period;
-                    let mut snapshot = Snapshot::Unchanged;
+                    let mut snapshot = SnapshotOutcome::Unchanged;
                     if force || written_at <= at {
                         let confirmed_at = at + load.comparison + load.transfer;
                         log.max_loss = log.max_loss.max(confirmed_at.saturating_sub(written_at));
@@ -172,7 +172,7 @@ fn a_light_load_stays_within_the_bound_on_a_slow_machine_too() {
 
 #[test]
 fn a_busy_or_large_volume_keeps_the_usual_interval() {
-    let long_freeze = Snapshot::Taken { frozen: Millis(80) };
+    let long_freeze = SnapshotOutcome::Taken { frozen: Millis(80) };
     for load in [
         Load { transfer: 600, ..LIGHT },
         Load { bytes: 20 << 20, ..LIGHT },
@@ -248,7 +248,8 @@ fn a_requested_comparison_begins_and_is_reported_at_once_unless_a_freeze_was_too
     assert!(log.comparisons.ends_with(&[usual, at, at + 5_010]), "{:?}", log.comparisons);
     assert!(log.heartbeats.contains(&(at + idle.comparison, at)), "{:?}", log.heartbeats);
 
-    let busy = Load { snapshot: Snapshot::Taken { frozen: Millis(100) }, bytes: 20 << 20, ..LIGHT };
+    let busy =
+        Load { snapshot: SnapshotOutcome::Taken { frozen: Millis(100) }, bytes: 20 << 20, ..LIGHT };
     let first = run_writer(busy, 1_000).rounds[0];
     let log = run_writer(Load { asked_at: Some(first + 500), ..busy }, 4_000);
     assert_eq!(gaps(&log.rounds), [2_010]);
@@ -363,7 +364,7 @@ fn a_standby_beyond_its_budget_confirms_after_the_usual_interval_unless_the_roun
 #[test]
 fn the_rounds_that_prepare_a_move_are_confirmed_at_once_beyond_the_budget_too() {
     let snapshot =
-        Snapshot::Captured { frozen: Millis::ZERO, age: Millis::ZERO, is_verifying: true };
+        SnapshotOutcome::Captured { frozen: Millis::ZERO, age: Millis::ZERO, is_verifying: true };
     let Log { rounds, empty_heartbeats, .. } =
         run_writer(Load { is_moving: true, snapshot, ..LIGHT }, 5_000);
     assert!(rounds.len() > 10 && rounds.len().abs_diff(empty_heartbeats) <= 1, "{rounds:?}");

@@ -17,8 +17,8 @@ fn host(role: VolumeRole, mark: VolumeMark) -> Host {
     Host::new(&assignments, disk)
 }
 
-fn captured(frozen_ms: u64, is_verifying: bool) -> Snapshot {
-    Snapshot::Captured { frozen: Millis(frozen_ms), age: Millis::ZERO, is_verifying }
+fn captured(frozen_ms: u64, is_verifying: bool) -> SnapshotOutcome {
+    SnapshotOutcome::Captured { frozen: Millis(frozen_ms), age: Millis::ZERO, is_verifying }
 }
 
 fn sent(scanned: u64, from_snapshots: u64) -> Outcome {
@@ -30,7 +30,7 @@ struct MixedWriter {
     host: Host,
     at: u64,
     /// The results of the next rounds, which repeat.
-    results: Vec<(Snapshot, Outcome)>,
+    results: Vec<(SnapshotOutcome, Outcome)>,
     /// When each snapshot began.
     snapshots: Vec<u64>,
     catch_ups: usize,
@@ -39,7 +39,7 @@ struct MixedWriter {
 }
 
 impl MixedWriter {
-    fn new(moving: bool, results: Vec<(Snapshot, Outcome)>) -> Self {
+    fn new(moving: bool, results: Vec<(SnapshotOutcome, Outcome)>) -> Self {
         let (copies, in_sync) = ([PEER].into(), [PEER].into());
         let role = VolumeRole::Primary { copies, in_sync, running: true, moving, recheck: None };
         let host = host(role, VolumeMark::Written { epoch: 5 });
@@ -107,7 +107,7 @@ impl MixedWriter {
 }
 
 /// Returns the longest interval of a minute's rounds.
-fn longest_interval(results: &[(Snapshot, Outcome)]) -> u64 {
+fn longest_interval(results: &[(SnapshotOutcome, Outcome)]) -> u64 {
     let snapshots = MixedWriter::new(false, results.to_vec()).snapshots;
     snapshots.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap()
 }
@@ -127,8 +127,9 @@ fn a_lightly_loaded_database_beside_occasional_uploads_keeps_the_quick_interval(
 #[test]
 fn each_volume_adds_to_the_length_of_a_cheap_freeze() {
     let interval = |frozen| {
-        let mut results = vec![(Snapshot::Taken { frozen }, Outcome::Filled { bytes: 10 }); 4];
-        results.push((Snapshot::Unchanged, Outcome::Done));
+        let mut results =
+            vec![(SnapshotOutcome::Taken { frozen }, Outcome::Filled { bytes: 10 }); 4];
+        results.push((SnapshotOutcome::Unchanged, Outcome::Done));
         longest_interval(&results)
     };
     assert!(interval(Millis(40)) < 1_000);
@@ -139,7 +140,7 @@ fn each_volume_adds_to_the_length_of_a_cheap_freeze() {
 fn the_plain_volumes_catch_up_after_a_reconnect_and_after_a_freeze_that_was_too_short() {
     let mut writer = MixedWriter::new(false, vec![(captured(0, false), sent(0, 0))]);
     assert_eq!(writer.catch_ups, 1);
-    writer.results[0].0 = Snapshot::TooLarge;
+    writer.results[0].0 = SnapshotOutcome::TooLarge;
     writer.pass(15_000);
     assert!(writer.catch_ups > 1);
 }
@@ -175,7 +176,7 @@ fn a_move_waits_for_both_the_scrub_and_the_reread() {
 fn a_move_whose_rounds_fit_into_no_freeze_waits_until_the_standby_would_compare_its_copy() {
     let mut writer = MixedWriter::new(true, vec![(captured(0, true), sent(0, 0))]);
     writer.finish_reread(Outcome::Done);
-    writer.results[0].0 = Snapshot::TooLarge;
+    writer.results[0].0 = SnapshotOutcome::TooLarge;
     // A standby does not compare its copy after a stream that has had a live round, or within a minute of one.
     writer.pass(90_000);
     assert!(!writer.is_verified);

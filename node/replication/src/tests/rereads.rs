@@ -45,7 +45,7 @@ impl Moving {
                     }
                     Job::FetchInventory { .. } => Outcome::UsesCache,
                     Job::Snapshot { .. } => {
-                        Outcome::Snapshot(Snapshot::Taken { frozen: Millis(1) })
+                        Outcome::Snapshot(SnapshotOutcome::Taken { frozen: Millis(1) })
                     }
                     Job::SendRound { header: Response::DatedRound(round), .. } => {
                         let (volume, position) = ("db".to_owned(), round.position);

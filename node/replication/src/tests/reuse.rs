@@ -111,7 +111,7 @@ fn the_data_is_moved_aside_at_once_if_the_disk_is_full() {
     for response in [Response::CatchUp, Response::DatedRound(ROUND)] {
         let mut returned = Returned::new(&after_failover(STANDBY), large_disk());
         let (id, _) = returned.reuse(response).unwrap();
-        assert_eq!(returned.finish(id, Err(Failure::NoSpace)), None);
+        assert_eq!(returned.finish(id, Err(JobFailure::NoSpace)), None);
         assert!(returned.moves_data_aside());
     }
 }

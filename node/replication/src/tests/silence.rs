@@ -27,7 +27,7 @@ impl Waiting {
         waiting.assign(&waiting_for(&[WRITER]));
         waiting.note_request();
         for _ in 0..count {
-            waiting.finish_after(400, Err(Failure::Timeout));
+            waiting.finish_after(400, Err(JobFailure::Timeout));
         }
         waiting
     }
@@ -106,6 +106,6 @@ fn a_silence_before_a_stall_of_this_process_does_not_count() {
     open.at += 2_000;
     assert_eq!(open.polled(), [WRITER, STANDBY]);
     let mut late = Waiting::after_timeouts(5);
-    late.finish_after(2_000, Err(Failure::Timeout));
+    late.finish_after(2_000, Err(JobFailure::Timeout));
     assert_eq!(late.polled(), [WRITER, STANDBY]);
 }

@@ -28,7 +28,7 @@ fn poll_until_decided(mut host: Host, delay: u64, result: &JobResult) -> (u64, J
                 Job::Ask { timeout, .. } => {
                     at += delay.min(timeout.0);
                     let result =
-                        if delay < timeout.0 { result.clone() } else { Err(Failure::Timeout) };
+                        if delay < timeout.0 { result.clone() } else { Err(JobFailure::Timeout) };
                     host.replicator.finish(now(at), id, result);
                 }
                 Job::Report(_) | Job::Notify { .. } | Job::Receive { .. } => {}
@@ -79,7 +79,7 @@ fn a_planned_move_waits_for_a_writer_however_slow_it_is() {
     let mut host = Host::new(&assignments, disk_with(VolumeMark::Copy(position)));
     let (asks, opening): (Vec<_>, Vec<_>) =
         host.jobs_at(0).into_iter().partition(|(_, job)| matches!(job, Job::Ask { .. }));
-    host.finish(&asks, Err(Failure::Timeout));
+    host.finish(&asks, Err(JobFailure::Timeout));
     let receiving = host.finish(&opening, Ok(Outcome::Done));
     let round = Response::DatedRound(DatedRound { position, last: true, as_of_ms: 0 });
     let applying = host.finish(&receiving, Ok(Outcome::Response(round)));
@@ -134,9 +134,9 @@ fn the_limit_of_a_freeze_doubles_after_each_failure_up_to_the_maximum() {
                     let frozen = Millis(10);
                     let is_first = limits.len() == 1;
                     Outcome::Snapshot(if is_first {
-                        Snapshot::Taken { frozen }
+                        SnapshotOutcome::Taken { frozen }
                     } else {
-                        Snapshot::Disturbed { frozen }
+                        SnapshotOutcome::Disturbed { frozen }
                     })
                 }
                 _ => Outcome::Done,

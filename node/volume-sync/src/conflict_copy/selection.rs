@@ -10,7 +10,7 @@ use rustix::fs::OFlags;
 use crate::Error;
 use crate::metadata::FileMeta;
 use crate::received::StepReader;
-use crate::steps::{FileSource, RelPath, Step};
+use crate::steps::{FileSource, RelPath, StreamStep};
 use crate::tree::{BLOCK, FileKind, Tree, TreeEntry};
 
 /// An entry with one of these names, at any depth, shows a database that consists of several files.
@@ -75,25 +75,25 @@ impl Overwrites {
         let mut unchanged = None;
         while let Some(step) = steps.next()? {
             match step {
-                Step::File { name, source: FileSource::Same, len, ref meta }
+                StreamStep::File { name, source: FileSource::Same, len, ref meta }
                     if has_length_and_metadata(tree, &name, len, meta) =>
                 {
                     unchanged = Some(name);
                 }
-                Step::Data { .. } | Step::Hole { .. } | Step::Spooled { .. } => {
+                StreamStep::Data { .. } | StreamStep::Hole { .. } | StreamStep::Spooled { .. } => {
                     all.replaced.extend(unchanged.take());
                 }
-                Step::File { name, .. } => {
+                StreamStep::File { name, .. } => {
                     unchanged = None;
                     all.replaced.insert(name);
                 }
-                Step::Stash { name, .. }
-                | Step::Remove { name }
-                | Step::Directory { name }
-                | Step::Link { name, .. }
-                | Step::Symlink { name, .. }
-                | Step::Pipe { name, .. } => _ = all.replaced.insert(name),
-                Step::Finish { name, meta } => {
+                StreamStep::Stash { name, .. }
+                | StreamStep::Remove { name }
+                | StreamStep::Directory { name }
+                | StreamStep::Link { name, .. }
+                | StreamStep::Symlink { name, .. }
+                | StreamStep::Pipe { name, .. } => _ = all.replaced.insert(name),
+                StreamStep::Finish { name, meta } => {
                     // A directory's time changes with its entries, and is no data of its own.
                     let local = tree.lookup(&name).and_then(|found| {
                         Ok(FileMeta {
@@ -105,7 +105,7 @@ impl Overwrites {
                         all.restyled.push(name);
                     }
                 }
-                Step::Begin { .. } | Step::Allocate | Step::Trailer(_) => {}
+                StreamStep::Begin { .. } | StreamStep::Allocate | StreamStep::Trailer(_) => {}
             }
         }
         Ok(all)

@@ -30,7 +30,7 @@ use crate::journal::{remove_if_present, sync_directory};
 use crate::mark::StoredMark;
 use crate::packing::{self, BlockWriter, StreamKind};
 use crate::received::StepReader;
-use crate::steps::{Step, Trailer};
+use crate::steps::{StreamStep, Trailer};
 use crate::{Dirs, Error, Mark, Position, crash, seal};
 
 fn link_path(meta_dir: &Path) -> PathBuf {
@@ -202,15 +202,15 @@ fn merge(pending: &Pending) -> Result<Vec<u8>, Error> {
 
 fn merge_volume(pending: &Pending, index: usize, writer: &mut BlockWriter) -> Result<(), Error> {
     let mut last = pending.records[0].parts[index].base.mark.last;
-    writer.put(&Step::Begin { after: last })?;
+    writer.put(&StreamStep::Begin { after: last })?;
     for record in &pending.records {
         let mut stream = record.parts[index].stream.as_slice();
         let mut received = StepReader::new(&mut stream)?;
         while let Some(step) = received.next()? {
-            if !matches!(step, Step::Trailer(_)) {
+            if !matches!(step, StreamStep::Trailer(_)) {
                 writer.put(&step)?;
             }
-            if matches!(step, Step::Data { .. }) {
+            if matches!(step, StreamStep::Data { .. }) {
                 writer.bytes(&received.bytes)?;
             }
         }
@@ -218,7 +218,7 @@ fn merge_volume(pending: &Pending, index: usize, writer: &mut BlockWriter) -> Re
     }
     // The writer's next round follows its last one, whose id the merged stream therefore takes.
     let id = last.ok_or(Error::BasisMismatch)?;
-    writer.put(&Step::Trailer(Trailer { id, slice: None, verified_ago: None }))
+    writer.put(&StreamStep::Trailer(Trailer { id, slice: None, verified_ago: None }))
 }
 
 /// Applies all logs in `directory`, so that an older release finds the latest rounds.

@@ -13,7 +13,7 @@ use crate::footprint::Watch;
 use crate::journal::{Journal, Stage, sync_directory};
 use crate::mark::StoredMark;
 use crate::received::StepReader;
-use crate::steps::Step;
+use crate::steps::StreamStep;
 use crate::subvolume::store::{Store, release_snapshots};
 use crate::tree::Tree;
 use crate::{Error, Mark, Position, crash, seal};
@@ -112,7 +112,7 @@ impl Copy {
         self.stash.clear()?;
         let tree = Tree::open(&self.root)?;
         let mut received = StepReader::new(&mut journal.stream)?;
-        while let Some(Step::Stash { number, name }) = received.next()? {
+        while let Some(StreamStep::Stash { number, name }) = received.next()? {
             self.stash.add(&tree, number, &name)?;
             crash::point();
         }
@@ -190,5 +190,5 @@ impl Copy {
 }
 
 fn moves_files(mut journal: Journal) -> Result<bool, Error> {
-    Ok(matches!(StepReader::new(&mut journal.stream)?.next()?, Some(Step::Stash { .. })))
+    Ok(matches!(StepReader::new(&mut journal.stream)?.next()?, Some(StreamStep::Stash { .. })))
 }

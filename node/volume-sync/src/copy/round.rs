@@ -18,7 +18,7 @@ use crate::footprint::{Footprint, Watch};
 use crate::growth::Growth;
 use crate::journal::{self, Plan, Stage, Tee};
 use crate::received::StepReader;
-use crate::steps::{FileSource, Step};
+use crate::steps::{FileSource, StreamStep};
 use crate::subvolume::scrub;
 use crate::subvolume::store::{Store, current_snapshot};
 use crate::subvolume::view::View;
@@ -124,8 +124,8 @@ fn commit(
     Ok(watches)
 }
 
-fn keeps_length_and_time(step: &Step, tree: &Tree) -> bool {
-    let Step::File { name, source: FileSource::Same, len, meta } = step else { return false };
+fn keeps_length_and_time(step: &StreamStep, tree: &Tree) -> bool {
+    let StreamStep::File { name, source: FileSource::Same, len, meta } = step else { return false };
     tree.lookup(name).is_ok_and(|file| (file.stamp.len, file.stamp.modified) == (*len, meta.time))
 }
 
@@ -180,23 +180,25 @@ impl Copy {
         let mut looks_unchanged = false;
         while let Some(step) = received.next()? {
             match step {
-                Step::File { .. } => {
+                StreamStep::File { .. } => {
                     looks_unchanged = follows_inventory && keeps_length_and_time(&step, &tree)
                 }
                 // A write by the service would have changed the file's time.
-                Step::Data { .. } | Step::Spooled { .. } | Step::Hole { .. } if looks_unchanged => {
+                StreamStep::Data { .. } | StreamStep::Spooled { .. } | StreamStep::Hole { .. }
+                    if looks_unchanged =>
+                {
                     self.has_repaired.store(true, Ordering::Relaxed)
                 }
                 _ => {}
             }
             growth.record(&step, &tree);
             footprint.record(&step);
-            if let Step::Spooled { file, at, len } = step
+            if let StreamStep::Spooled { file, at, len } = step
                 && !self.spool.has(file, at + u64::from(len))
             {
                 return Err(Error::BasisMismatch);
             }
-            if let Step::Stash { name, .. } = step
+            if let StreamStep::Stash { name, .. } = step
                 && !tree.lookup(&name).is_ok_and(|found| found.kind == FileKind::File)
             {
                 return Err(Error::BasisMismatch);

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use super::changes::{Change, Changes, is_same_inode};
 use super::encoder::Encoder;
 use super::items::Extents;
-use super::store::Snapshot;
+use super::store::SubvolumeSnapshot;
 use super::view::View;
 use crate::Error;
 use crate::inventory::InventoryReader;
@@ -16,7 +16,10 @@ use crate::steps::{FileSource, RelPath};
 use crate::tree::{FileKind, TreeEntry};
 
 /// Writes the steps for a standby that has the content of `base`.
-pub(super) fn from_snapshot(base: &Snapshot, encoder: &mut Encoder<'_>) -> Result<(), Error> {
+pub(super) fn from_snapshot(
+    base: &SubvolumeSnapshot,
+    encoder: &mut Encoder<'_>,
+) -> Result<(), Error> {
     let (old, new) = (&base.view()?, encoder.view);
     let mut changes = Changes::between(old, base.record.generation, new)?;
     let mut anchors = Anchors { old, new, known: HashMap::new() };

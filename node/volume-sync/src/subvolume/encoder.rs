@@ -16,7 +16,7 @@ use crate::metadata::FileMeta;
 use crate::packing::BlockWriter;
 use crate::pages::{NO_PAGES, PART, Run};
 use crate::reading::{self, PartSelection, RemotePages};
-use crate::steps::{FileSource, RelPath, Step};
+use crate::steps::{FileSource, RelPath, StreamStep};
 use crate::tree::{FileKind, TreeEntry};
 
 /// A snapshot has no cached pages, so this many ranges are requested from the disk at once.
@@ -36,11 +36,11 @@ impl<'a> Encoder<'a> {
     }
 
     pub(super) fn stash(&mut self, number: u32, name: RelPath) -> Result<(), Error> {
-        self.writer.put(&Step::Stash { number, name })
+        self.writer.put(&StreamStep::Stash { number, name })
     }
 
     /// Writes a step that creates or removes `name`, which changes the time of its directory.
-    fn replace(&mut self, name: &RelPath, step: &Step) -> Result<(), Error> {
+    fn replace(&mut self, name: &RelPath, step: &StreamStep) -> Result<(), Error> {
         self.directories.extend(name.parent());
         self.writer.put(step)
     }
@@ -49,13 +49,13 @@ impl<'a> Encoder<'a> {
     pub(super) fn remove(&mut self, name: &RelPath) -> Result<(), Error> {
         let parent = self.view.find(&name.parent().unwrap_or_default())?;
         if name.is_valid() && parent.is_some_and(|parent| parent.kind == FileKind::Directory) {
-            self.replace(name, &Step::Remove { name: name.clone() })?;
+            self.replace(name, &StreamStep::Remove { name: name.clone() })?;
         }
         Ok(())
     }
 
     pub(super) fn link(&mut self, name: &RelPath, to: &RelPath) -> Result<(), Error> {
-        self.replace(name, &Step::Link { name: name.clone(), to: to.clone() })
+        self.replace(name, &StreamStep::Link { name: name.clone(), to: to.clone() })
     }
 
     pub(super) fn update_directory(&mut self, name: &RelPath) {
@@ -70,10 +70,12 @@ impl<'a> Encoder<'a> {
             FileKind::Other => return self.remove(&name),
             FileKind::Directory => {
                 self.update_directory(&name);
-                Step::Directory { name }
+                StreamStep::Directory { name }
             }
-            FileKind::Symlink => Step::Symlink { target: self.view.read_link(&name)?, name, meta },
-            FileKind::Pipe => Step::Pipe { name, meta },
+            FileKind::Symlink => {
+                StreamStep::Symlink { target: self.view.read_link(&name)?, name, meta }
+            }
+            FileKind::Pipe => StreamStep::Pipe { name, meta },
         };
         self.replace(&found.name, &step)
     }
@@ -94,7 +96,8 @@ impl<'a> Encoder<'a> {
         source: FileSource,
         meta: FileMeta,
     ) -> Result<(), Error> {
-        let step = Step::File { name: found.name.clone(), source, len: found.stamp.len, meta };
+        let step =
+            StreamStep::File { name: found.name.clone(), source, len: found.stamp.len, meta };
         if source == FileSource::Same {
             self.writer.put(&step)
         } else {
@@ -104,7 +107,7 @@ impl<'a> Encoder<'a> {
 
     fn put_data(&mut self, at: u64, bytes: &[u8]) -> Result<(), Error> {
         self.changed_bytes += bytes.len() as u64;
-        self.writer.put(&Step::Data { at, len: bytes.len() as u32 })?;
+        self.writer.put(&StreamStep::Data { at, len: bytes.len() as u32 })?;
         self.writer.bytes(bytes)
     }
 
@@ -138,7 +141,7 @@ impl<'a> Encoder<'a> {
                     self.put_data(at, data)?;
                     bytes = rest;
                 } else {
-                    self.writer.put(&Step::Hole { at, len: (to - from) as u64 })?;
+                    self.writer.put(&StreamStep::Hole { at, len: (to - from) as u64 })?;
                 }
             }
             Ok(())
@@ -163,7 +166,7 @@ impl<'a> Encoder<'a> {
             at = if has_data { range.end.min(range.start + PART as u64) } else { range.end };
             match batch.last_mut() {
                 _ if !has_data => {
-                    self.writer.put(&Step::Hole { at: range.start, len: at - range.start })?
+                    self.writer.put(&StreamStep::Hole { at: range.start, len: at - range.start })?
                 }
                 Some(last) if last.end == range.start && at - last.start <= PART as u64 => {
                     last.end = at
@@ -200,7 +203,7 @@ impl<'a> Encoder<'a> {
     pub(super) fn finish(self) -> Result<u64, Error> {
         for name in self.directories.into_iter().rev() {
             let found = self.view.tree.lookup(&name).map_err(self.view.failed(&name))?;
-            self.writer.put(&Step::Finish { name, meta: self.view.metadata(&found)? })?;
+            self.writer.put(&StreamStep::Finish { name, meta: self.view.metadata(&found)? })?;
         }
         Ok(self.changed_bytes)
     }

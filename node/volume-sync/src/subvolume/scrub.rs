@@ -30,7 +30,7 @@ use super::view::View;
 use crate::Error;
 use crate::pages::{self, PAGE, PART};
 use crate::reading::read_padded;
-use crate::steps::{Cursor, FileSource, Slice, Step};
+use crate::steps::{Cursor, FileSource, Slice, StreamStep};
 use crate::tree::{FileKind, TreeEntry};
 
 /// The pause between two passes over a volume.
@@ -147,13 +147,15 @@ impl Digest<'_> {
             meta.time = (0, 0);
         }
         let step = match found.kind {
-            FileKind::Directory => Step::Finish { name, meta },
+            FileKind::Directory => StreamStep::Finish { name, meta },
             FileKind::File => {
                 self.hasher.write(&found.stamp.links.to_le_bytes());
-                Step::File { name, source: FileSource::New, len: found.stamp.len, meta }
+                StreamStep::File { name, source: FileSource::New, len: found.stamp.len, meta }
             }
-            FileKind::Symlink => Step::Symlink { target: self.view.read_link(&name)?, name, meta },
-            FileKind::Pipe => Step::Pipe { name, meta },
+            FileKind::Symlink => {
+                StreamStep::Symlink { target: self.view.read_link(&name)?, name, meta }
+            }
+            FileKind::Pipe => StreamStep::Pipe { name, meta },
             FileKind::Other => return Ok(()),
         };
         self.hasher.write(

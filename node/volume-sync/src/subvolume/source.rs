@@ -10,16 +10,16 @@ use nix::time::{ClockId, clock_gettime};
 use super::difference;
 use super::encoder::Encoder;
 use super::scrub::{BACKGROUND_PERIOD, Progress, SLICE_INTERVAL, URGENT_BYTES, background_bytes};
-use super::store::{Snapshot, Store, current_snapshot};
+use super::store::{Store, SubvolumeSnapshot, current_snapshot};
 use crate::inventory::InventoryReader;
 use crate::packing::{self, BlockWriter, StreamKind};
 use crate::spill::Buffer;
-use crate::steps::{Step, Trailer};
+use crate::steps::{StreamStep, Trailer};
 use crate::{Dirs, Error};
 
 /// The snapshots from which a new stream could start.
 #[derive(Debug)]
-pub struct Bases(Vec<Option<(PathBuf, Vec<Snapshot>)>>);
+pub struct Bases(Vec<Option<(PathBuf, Vec<SubvolumeSnapshot>)>>);
 
 impl Bases {
     /// Returns `None` if no snapshots can be taken of any volume. The bundle then needs a [`crate::Source`].
@@ -54,7 +54,7 @@ impl Bases {
 /// The standby's content.
 #[derive(Debug)]
 enum Base {
-    Snapshot(Snapshot),
+    Snapshot(SubvolumeSnapshot),
     /// Compressed, as it was received.
     Inventory(Buffer),
 }
@@ -69,7 +69,7 @@ struct Volume {
 }
 
 impl Volume {
-    fn lacks(&self, snapshot: &Snapshot) -> bool {
+    fn lacks(&self, snapshot: &SubvolumeSnapshot) -> bool {
         !matches!(&self.base, Base::Snapshot(base) if base.record.generation >= snapshot.record.generation)
     }
 }
@@ -87,7 +87,7 @@ pub struct SnapshotSource {
 /// The state of a bundle at one moment.
 #[derive(Debug)]
 pub struct Capture {
-    snapshots: Vec<Snapshot>,
+    snapshots: Vec<SubvolumeSnapshot>,
     /// It has everything that was written until this long before it was requested.
     pub age: Duration,
     /// The standby already has this state, and no slice of the scrub is due.
@@ -201,7 +201,7 @@ impl SnapshotSource {
     pub(super) fn retain(
         &self,
         stores: &mut [Store],
-        snapshots: Vec<Snapshot>,
+        snapshots: Vec<SubvolumeSnapshot>,
         at: Duration,
         is_current: bool,
     ) -> Result<Capture, Error> {
@@ -275,7 +275,7 @@ impl SnapshotSource {
     }
 }
 
-fn take_snapshots(stores: &mut [Store], pause: Pause<'_>) -> Result<Vec<Snapshot>, Error> {
+fn take_snapshots(stores: &mut [Store], pause: Pause<'_>) -> Result<Vec<SubvolumeSnapshot>, Error> {
     match create_snapshots(stores, pause) {
         Ok(created) => {
             stores.iter_mut().zip(created).map(|(store, name)| store.register(name)).collect()
@@ -311,13 +311,13 @@ fn create_snapshots(stores: &[Store], pause: Pause<'_>) -> Result<Vec<Option<u64
 impl Volume {
     fn write(
         &mut self,
-        snapshot: Snapshot,
+        snapshot: SubvolumeSnapshot,
         scrub_budget: Option<u64>,
         writer: &mut BlockWriter,
         sent: &mut SentRound,
     ) -> Result<(), Error> {
         let (view, id) = (snapshot.view()?, snapshot.record.id);
-        writer.put(&Step::Begin { after: Some(self.after) })?;
+        writer.put(&StreamStep::Begin { after: Some(self.after) })?;
         let mut encoder = Encoder::new(&view, writer);
         match &self.base {
             Base::Snapshot(base) => difference::from_snapshot(base, &mut encoder)?,
@@ -339,6 +339,6 @@ impl Volume {
             }
         }
         (self.base, self.after) = (Base::Snapshot(snapshot), id);
-        writer.put(&Step::Trailer(Trailer { id, slice, verified_ago: self.scrub.age() }))
+        writer.put(&StreamStep::Trailer(Trailer { id, slice, verified_ago: self.scrub.age() }))
     }
 }

@@ -119,7 +119,7 @@ impl Versioned for Index {
 
 /// A read-only snapshot, which exists at least until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Snapshot {
+pub(crate) struct SubvolumeSnapshot {
     pub(crate) record: Record,
     /// The id of the subvolume that it was taken of.
     pub(super) subvolume: u64,
@@ -127,7 +127,7 @@ pub(crate) struct Snapshot {
     _lock: File,
 }
 
-impl Snapshot {
+impl SubvolumeSnapshot {
     pub(crate) fn view(&self) -> Result<View, Error> {
         View::open(&self.path)
     }
@@ -165,7 +165,7 @@ pub fn release_snapshots(data: &Path) -> Result<bool, Error> {
 }
 
 /// Returns a snapshot that equals the volume, or `None` if it has to be read as a plain directory.
-pub(crate) fn current_snapshot(data: &Path) -> Option<Snapshot> {
+pub(crate) fn current_snapshot(data: &Path) -> Option<SubvolumeSnapshot> {
     if !Store::supports(data) {
         return None;
     }
@@ -222,10 +222,10 @@ impl Store {
         self.directory.join(name.to_string())
     }
 
-    fn open(&self, record: Record) -> Result<Snapshot, Error> {
+    fn open(&self, record: Record) -> Result<SubvolumeSnapshot, Error> {
         let path = self.path(record.name);
         let locked = File::open(&path).and_then(|file| file.lock_shared().map(|()| file));
-        Ok(Snapshot {
+        Ok(SubvolumeSnapshot {
             record,
             subvolume: self.index.subvolume,
             _lock: locked.map_err(Error::file("open", &path))?,
@@ -233,7 +233,7 @@ impl Store {
         })
     }
 
-    pub(super) fn open_all(&self) -> Result<Vec<Snapshot>, Error> {
+    pub(super) fn open_all(&self) -> Result<Vec<SubvolumeSnapshot>, Error> {
         self.index.records.iter().map(|record| self.open(*record)).collect()
     }
 
@@ -254,7 +254,7 @@ impl Store {
     }
 
     /// Adds a snapshot to the index, if one was created, and returns the newest.
-    pub(super) fn register(&mut self, created: Option<u64>) -> Result<Snapshot, Error> {
+    pub(super) fn register(&mut self, created: Option<u64>) -> Result<SubvolumeSnapshot, Error> {
         if let Some(name) = created {
             let path = self.path(name);
             let info = File::open(&path).and_then(|file| btrfs::describe(&file));
@@ -290,13 +290,13 @@ impl Store {
     }
 
     /// Returns the snapshot of the latest round to any standby, and the time since boot at which it equalled the volume.
-    pub(super) fn latest_round(&self) -> Option<(Snapshot, Duration)> {
+    pub(super) fn latest_round(&self) -> Option<(SubvolumeSnapshot, Duration)> {
         let (name, at) = self.index.latest_round?;
         let record = self.index.records.iter().find(|record| record.name == name)?;
         Some((self.open(*record).ok()?, at))
     }
 
-    pub(super) fn set_latest_round(&mut self, snapshot: &Snapshot, at: Duration) {
+    pub(super) fn set_latest_round(&mut self, snapshot: &SubvolumeSnapshot, at: Duration) {
         self.index.latest_round = Some((snapshot.record.name, at));
     }
 
@@ -305,7 +305,7 @@ impl Store {
     }
 
     /// Keeps a snapshot, so that a later stream to this peer can start from it.
-    pub(super) fn retain_for(&mut self, peer: u128, snapshot: &Snapshot, scrub: Progress) {
+    pub(super) fn retain_for(&mut self, peer: u128, snapshot: &SubvolumeSnapshot, scrub: Progress) {
         let peers = &mut self.index.peers;
         if peers.len() >= MAX_PEERS && !peers.contains_key(&peer) {
             let oldest = peers.values().map(|peer| peer.snapshots.first().copied()).min();
@@ -318,7 +318,7 @@ impl Store {
 
     /// Stops keeping the snapshots that were taken for this peer after `base`, the last one that it was sent. Attempts that have
     /// failed would otherwise displace the snapshot that its copy equals.
-    pub(super) fn forget_unsent(&mut self, peer: u128, base: &Snapshot) {
+    pub(super) fn forget_unsent(&mut self, peer: u128, base: &SubvolumeSnapshot) {
         if let Some(Peer { snapshots, .. }) = self.index.peers.get_mut(&peer)
             && let Some(at) = snapshots.iter().position(|name| *name == base.record.name)
         {
@@ -327,7 +327,11 @@ impl Store {
     }
 
     /// Gives the snapshot of a standby copy the id that its content has on the writer, and keeps it for the other standbys.
-    pub(crate) fn record_received(mut self, snapshot: &Snapshot, id: u64) -> Result<(), Error> {
+    pub(crate) fn record_received(
+        mut self,
+        snapshot: &SubvolumeSnapshot,
+        id: u64,
+    ) -> Result<(), Error> {
         let records = self.index.records.iter_mut();
         records
             .filter(|record| record.name == snapshot.record.name)

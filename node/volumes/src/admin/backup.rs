@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use super::VolumeAdmin;
 use super::export::Purpose;
-use super::messages::{Failure, FailureKind};
+use super::messages::{AdminFailure, FailureKind};
 use super::transfers::Event;
 use crate::{PUBLISH_INTERVAL, SharedStatus};
 
@@ -79,7 +79,7 @@ pub struct BundleArchives {
     first: Option<Event>,
     events: mpsc::Receiver<Event>,
     files: Option<mpsc::Receiver<VolumeFiles>>,
-    export: JoinHandle<Result<u64, Failure>>,
+    export: JoinHandle<Result<u64, AdminFailure>>,
 }
 
 impl BundleArchives {

@@ -26,7 +26,7 @@ use tracing::{info, warn};
 
 use self::archive::Archive;
 use super::backup::{VolumeFiles, VolumeForm, wait_until_compared};
-use super::messages::{Failure, FailureKind, Status};
+use super::messages::{AdminFailure, FailureKind, Status};
 use super::transfers::Event;
 use super::{VolumeAdmin, blocking};
 use crate::disk::describe_skipped;
@@ -80,7 +80,7 @@ impl VolumeAdmin {
         purpose: Purpose,
         events: &mpsc::Sender<Event>,
         files: Option<mpsc::Sender<VolumeFiles>>,
-    ) -> Result<u64, Failure> {
+    ) -> Result<u64, AdminFailure> {
         let (writers, host) = (self.core.volume_catalog().await.writers, self.host_name().await);
         let is_writer = names.iter().find_map(|name| writers.get(name)).map(|writer| writer.is_me);
         let (mut volumes, mut in_use) = (Vec::new(), false);
@@ -118,7 +118,7 @@ impl VolumeAdmin {
         name: &str,
         host: &str,
         is_writer: Option<bool>,
-    ) -> Result<(Volume, bool), Failure> {
+    ) -> Result<(Volume, bool), AdminFailure> {
         let standby_hint = "`shoal volume ls` lists the standby copies that --from HOST can export";
         let Some(volume) = self.engine.volume(name).await? else {
             let hint =
@@ -196,7 +196,7 @@ impl VolumeAdmin {
 }
 
 impl Export {
-    fn run(mut self, in_use: bool) -> Result<u64, Failure> {
+    fn run(mut self, in_use: bool) -> Result<u64, AdminFailure> {
         let before = if self.standby { self.wait_until_sealed()?.0 } else { self.inspect()? };
         // An export is allowed, because it is the way to rescue what is left.
         if self.purpose != Purpose::Export && before.iter().any(|found| found.is_damaged) {
@@ -213,7 +213,7 @@ impl Export {
         let volumes = self.volumes.iter().zip(&before);
         let sent = volumes
             .map(|(volume, before)| self.send_archive(volume, before, snapshots.next().flatten()));
-        let bytes = sent.sum::<Result<u64, Failure>>()?;
+        let bytes = sent.sum::<Result<u64, AdminFailure>>()?;
         // As with tar, the reader gets everything else before the error.
         skipped.map_or(Ok(bytes), |problem| Err(FailureKind::Conflict.because(problem)))
     }
@@ -235,7 +235,7 @@ impl Export {
         })
     }
 
-    fn find_skipped(&self, found: &[Inspection]) -> Result<Option<String>, Failure> {
+    fn find_skipped(&self, found: &[Inspection]) -> Result<Option<String>, AdminFailure> {
         let mut volumes = self.volumes.iter().zip(found);
         let Some((volume, _)) = volumes.find(|(_, found)| found.has_skipped) else {
             return Ok(None);
@@ -248,9 +248,9 @@ impl Export {
         &self,
         volume: &Volume,
         before: &Inspection,
-        snapshot: Option<Snapshot>,
-    ) -> Result<u64, Failure> {
-        let source = snapshot.as_ref().map_or_else(|| volume.dirs(), Snapshot::dirs);
+        snapshot: Option<SnapshotDir>,
+    ) -> Result<u64, AdminFailure> {
+        let source = snapshot.as_ref().map_or_else(|| volume.dirs(), SnapshotDir::dirs);
         let ready = Event::Status(Status::Ready { bytes: before.bytes });
         self.events.blocking_send(ready).map_err(|_| cancelled().to_string())?;
         let mut archive = Archive::new(&self.events);
@@ -289,7 +289,7 @@ impl Export {
         &mut self,
         found: &[Inspection],
         in_use: bool,
-    ) -> Result<Vec<Option<Snapshot>>, Failure> {
+    ) -> Result<Vec<Option<SnapshotDir>>, AdminFailure> {
         if self.volumes.iter().all(is_sized) || !in_use && self.is_worth_reading_in_place(found) {
             return self.snapshot_images();
         }
@@ -344,12 +344,13 @@ impl Export {
     }
 
     /// Chooses the directories of the next attempt.
-    fn name_snapshots(&mut self) -> Vec<Snapshot> {
+    fn name_snapshots(&mut self) -> Vec<SnapshotDir> {
         let (prefix, run, number) =
             (self.admin.snapshot_prefix(), self.admin.run, rand::random::<u32>());
         let directory = format!("{prefix}{run:08x}-{number:08x}");
-        let snapshots =
-            Vec::from_iter(self.volumes.iter().map(|volume| Snapshot(volume.sibling(&directory))));
+        let snapshots = Vec::from_iter(
+            self.volumes.iter().map(|volume| SnapshotDir(volume.sibling(&directory))),
+        );
         let sized = self.volumes.iter().zip(&snapshots).filter(|(volume, _)| is_sized(volume));
         self.images =
             sized.map(|(volume, to)| (volume.mountpoint.clone(), to.dirs().data)).collect();
@@ -357,7 +358,7 @@ impl Export {
     }
 
     /// Takes the snapshots of the sized volumes only.
-    fn snapshot_images(&mut self) -> Result<Vec<Option<Snapshot>>, Failure> {
+    fn snapshot_images(&mut self) -> Result<Vec<Option<SnapshotDir>>, AdminFailure> {
         if !self.volumes.iter().any(is_sized) {
             return Ok(Vec::new());
         }
@@ -515,16 +516,16 @@ impl shoal_volume_sync::Writers for Export {
 
 /// A snapshot's directory, removed on drop. It lies inside the engine's directory for the volume, so it is on the same file
 /// system and is protected from pruning together with the volume.
-struct Snapshot(PathBuf);
+struct SnapshotDir(PathBuf);
 
-impl Snapshot {
+impl SnapshotDir {
     /// The data has the same name as in a volume, so that restic stores both under one path.
     fn dirs(&self) -> Dirs {
         Dirs { data: self.0.join("_data"), meta_dir: self.0.join("metadata") }
     }
 }
 
-impl Drop for Snapshot {
+impl Drop for SnapshotDir {
     fn drop(&mut self) {
         // This fails for the snapshot of a plain volume. An older shoal may have left one with the second name.
         for data in [self.dirs().data, self.0.join("data")] {
@@ -545,7 +546,7 @@ fn remove_snapshots(volume: &Volume, prefix: &str, current: &str) {
     for entry in entries.into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with(prefix) && !name.starts_with(current) {
-            drop(Snapshot(entry.path()));
+            drop(SnapshotDir(entry.path()));
         }
     }
 }

@@ -58,12 +58,12 @@ pub(crate) enum Status {
     Done {
         bytes: u64,
     },
-    Failed(Failure),
+    Failed(AdminFailure),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
-pub struct Failure {
+pub struct AdminFailure {
     pub kind: FailureKind,
     pub message: String,
 }
@@ -80,25 +80,25 @@ pub enum FailureKind {
 }
 
 impl FailureKind {
-    pub(crate) fn because(self, message: impl Into<String>) -> Failure {
+    pub(crate) fn because(self, message: impl Into<String>) -> AdminFailure {
         // File names in a message can be long, and the frame has a limit.
-        Failure { kind: self, message: message.into().chars().take(2_000).collect() }
+        AdminFailure { kind: self, message: message.into().chars().take(2_000).collect() }
     }
 }
 
-impl From<String> for Failure {
+impl From<String> for AdminFailure {
     fn from(message: String) -> Self {
         FailureKind::Unavailable.because(message)
     }
 }
 
-impl From<shoal_volume_sync::Error> for Failure {
+impl From<shoal_volume_sync::Error> for AdminFailure {
     fn from(error: shoal_volume_sync::Error) -> Self {
         error.to_string().into()
     }
 }
 
-impl From<CommandError> for Failure {
+impl From<CommandError> for AdminFailure {
     fn from(error: CommandError) -> Self {
         let kind = match error.kind {
             CommandErrorKind::Invalid

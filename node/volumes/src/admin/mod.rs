@@ -42,7 +42,7 @@ use shoal_system::task::spawn_blocking;
 use tokio::sync::{Notify, mpsc, watch};
 
 pub use self::backup::{ArchivePart, BundleArchives, VolumeFiles, VolumeForm};
-pub use self::messages::{Failure, FailureKind, Operation, TAG};
+pub use self::messages::{AdminFailure, FailureKind, Operation, TAG};
 pub use self::pinned::PinnedFiles;
 pub use self::transfers::Incoming;
 use self::transfers::Transfers;

@@ -16,7 +16,7 @@ use tracing::debug;
 
 use super::VolumeAdmin;
 use super::export::Purpose;
-use super::messages::{Failure, FailureKind, Operation, Request, Status};
+use super::messages::{AdminFailure, FailureKind, Operation, Request, Status};
 use super::transfers::{ABANDONED_AFTER, CHUNK_BYTES, Event, Incoming};
 
 impl VolumeAdmin {
@@ -25,7 +25,7 @@ impl VolumeAdmin {
         self: &Arc<Self>,
         host: &MemberInfo,
         operation: Operation,
-    ) -> Result<Incoming, Failure> {
+    ) -> Result<Incoming, AdminFailure> {
         let id = rand::random();
         if host.is_me {
             self.spawn(host.id, id, operation);
@@ -48,7 +48,7 @@ impl VolumeAdmin {
         host: &MemberInfo,
         volume: String,
         archive: &mut (impl Stream<Item = Result<Bytes, axum::Error>> + Unpin),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AdminFailure> {
         let upload = rand::random();
         let events = self.transfers.offer(host.id, upload);
         let import =
@@ -119,7 +119,7 @@ impl VolumeAdmin {
         caller: NodeId,
         operation: Operation,
         events: &mpsc::Sender<Event>,
-    ) -> Result<u64, Failure> {
+    ) -> Result<u64, AdminFailure> {
         match operation {
             Operation::Export { volume } => {
                 return self.export(&[volume], Purpose::Export, events, None).await;

@@ -38,7 +38,7 @@ pub struct PinnedFiles {
     pub is_empty: bool,
     /// For data that is read in place and must not change, the fingerprint of each directory.
     fingerprints: Vec<u64>,
-    _snapshot: Option<Snapshot>,
+    _snapshot: Option<TemporaryDir>,
 }
 
 impl PinnedFiles {
@@ -63,9 +63,9 @@ fn has_changed(directories: &[(String, PathBuf)], fingerprints: &[u64]) -> Resul
 
 /// A directory that is removed in the background when this is dropped.
 #[derive(Debug)]
-struct Snapshot(PathBuf);
+struct TemporaryDir(PathBuf);
 
-impl Drop for Snapshot {
+impl Drop for TemporaryDir {
     fn drop(&mut self) {
         let path = std::mem::take(&mut self.0);
         let remove = move || match std::fs::remove_dir_all(&path) {
@@ -139,7 +139,7 @@ impl VolumeAdmin {
         let current = format!("{:08x}-", self.run);
         for entry in self.scratch.read_dir().into_iter().flatten().flatten() {
             if !entry.file_name().to_string_lossy().starts_with(&current) {
-                drop(Snapshot(entry.path()));
+                drop(TemporaryDir(entry.path()));
             }
         }
     }
@@ -199,12 +199,12 @@ impl PinnedReader {
         Ok(!has_changed(&self.directories, fingerprints)?)
     }
 
-    fn snapshot(&mut self, bytes: u64) -> Result<(Snapshot, Vec<(String, PathBuf)>), String> {
+    fn snapshot(&mut self, bytes: u64) -> Result<(TemporaryDir, Vec<(String, PathBuf)>), String> {
         let (admin, directories) = (Arc::clone(&self.admin), self.directories.clone());
         // Take one snapshot at a time, so that two do not count on the same free space.
         let _guard = locked(&admin.snapshotting);
         let name = format!("{:08x}-{:08x}", admin.run, rand::random::<u32>());
-        let snapshot = Snapshot(
+        let snapshot = TemporaryDir(
             std::path::absolute(admin.scratch.join(name)).map_err(|error| error.to_string())?,
         );
         std::fs::create_dir_all(&snapshot.0)

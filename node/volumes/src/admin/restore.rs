@@ -23,7 +23,7 @@ use shoal_volume_sync::{Copy, Mark};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
-use super::messages::{Failure, FailureKind};
+use super::messages::{AdminFailure, FailureKind};
 use super::transfers::Incoming;
 use super::{VolumeAdmin, blocking};
 use crate::disk::IMPORTED_FILE;
@@ -60,7 +60,7 @@ fn bundle_key(service: &ServiceInfo) -> Option<String> {
 }
 
 impl VolumeAdmin {
-    pub(super) async fn import(&self, volume: &str, archive: Incoming) -> Result<(), Failure> {
+    pub(super) async fn import(&self, volume: &str, archive: Incoming) -> Result<(), AdminFailure> {
         self.check_idle(volume).await?;
         let (reservation, staging) = self.create_staging(volume).await?;
         let name = &reservation.name;
@@ -86,7 +86,7 @@ impl VolumeAdmin {
         Err(failure)
     }
 
-    pub(super) async fn promote(&self, name: &str) -> Result<(), Failure> {
+    pub(super) async fn promote(&self, name: &str) -> Result<(), AdminFailure> {
         if is_partial_copy(name) {
             return Err(FailureKind::Conflict.because(refuse_partial_copy(name)));
         }
@@ -119,7 +119,7 @@ impl VolumeAdmin {
         self.await_promotion(&copy.volume, name).await
     }
 
-    pub(super) async fn force_promote(&self, volume: &str) -> Result<(), Failure> {
+    pub(super) async fn force_promote(&self, volume: &str) -> Result<(), AdminFailure> {
         self.check_partners_are_here(volume).await?;
         self.core.command(Command::TakeVolume { name: volume.to_owned() }).await?;
         if self.await_takeover(volume, None).await {
@@ -134,7 +134,7 @@ impl VolumeAdmin {
 
     /// Fails if this host has a standby copy of the volume, but none of another in its bundle. That one may have to start empty, so the
     /// operator has to name it.
-    async fn check_partners_are_here(&self, volume: &str) -> Result<(), Failure> {
+    async fn check_partners_are_here(&self, volume: &str) -> Result<(), AdminFailure> {
         let name = volume.to_owned();
         let partners = self.core.read(move |node| node.bundled_volumes(&name)).await;
         let partners = partners.unwrap_or_default();
@@ -151,13 +151,13 @@ impl VolumeAdmin {
         Ok(())
     }
 
-    async fn read_mark(&self, volume: &str) -> Result<Option<Mark>, Failure> {
+    async fn read_mark(&self, volume: &str) -> Result<Option<Mark>, AdminFailure> {
         let Some(dirs) = self.engine.find(volume).await? else { return Ok(None) };
         Ok(blocking(move || Copy::mark_of(&dirs.metadata).map_err(|e| e.to_string())).await?)
     }
 
     /// Fails if a container on this host can write to the volume. Tasks that are already stopping are waited for.
-    pub(super) async fn check_idle(&self, volume: &str) -> Result<(), Failure> {
+    pub(super) async fn check_idle(&self, volume: &str) -> Result<(), AdminFailure> {
         let started = Instant::now();
         loop {
             let writers = self.engine.writers(volume).await?;
@@ -219,7 +219,10 @@ impl VolumeAdmin {
         !self.is_reserved(&volume.name) && is_incomplete_import(volume, self.transfers.me())
     }
 
-    async fn create_staging(&self, volume: &str) -> Result<(Reservation<'_>, Volume), Failure> {
+    async fn create_staging(
+        &self,
+        volume: &str,
+    ) -> Result<(Reservation<'_>, Volume), AdminFailure> {
         let time = rfc3339::from_wall(wall_now());
         let digits: String = time.chars().filter(char::is_ascii_digit).take(14).collect();
         loop {
@@ -242,7 +245,7 @@ impl VolumeAdmin {
         volume: &str,
         staging: &Volume,
         mut archive: Incoming,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AdminFailure> {
         let dirs = VolumeDirs { data: staging.mountpoint.clone(), metadata: staging.metadata() };
         let data = dirs.require_visible()?.data;
         let name = volume.to_owned();
@@ -266,7 +269,7 @@ impl VolumeAdmin {
                     chunk = archive.data() => chunk?,
                     () = chunks.closed() => None,
                 };
-                let Some(chunk) = chunk else { return Ok::<(), Failure>(()) };
+                let Some(chunk) = chunk else { return Ok::<(), AdminFailure>(()) };
                 // If unpacking has stopped, it reports the reason.
                 let _ = chunks.send(Ok(chunk)).await;
             }
@@ -297,7 +300,7 @@ impl VolumeAdmin {
             .await?)
     }
 
-    async fn request_promotion(&self, volume: &str, from: &str) -> Result<(), Failure> {
+    async fn request_promotion(&self, volume: &str, from: &str) -> Result<(), AdminFailure> {
         // `check_idle` has waited only for the tasks that mount this volume, but the core needs the whole bundle to be idle.
         let grace = self.find_bundle_grace(volume).await;
         let deadline = Instant::now() + STOP_TIMEOUT / 4 + grace;
@@ -320,7 +323,7 @@ impl VolumeAdmin {
         }
     }
 
-    async fn await_promotion(&self, volume: &str, from: &str) -> Result<(), Failure> {
+    async fn await_promotion(&self, volume: &str, from: &str) -> Result<(), AdminFailure> {
         if self.await_takeover(volume, Some(from)).await {
             info!(volume, from, "replaced the data of a volume");
             return Ok(());

@@ -18,7 +18,7 @@ use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::messages::{DATA_TAG, Failure, Request, Status};
+use super::messages::{AdminFailure, DATA_TAG, Request, Status};
 
 /// Maximum data size of one event.
 pub(crate) const CHUNK_BYTES: usize = 128 * 1024;
@@ -56,7 +56,7 @@ impl Incoming {
     }
 
     /// Waits for the announcement of an archive, and returns the volume's size.
-    pub async fn ready(&mut self) -> Result<u64, Failure> {
+    pub async fn ready(&mut self) -> Result<u64, AdminFailure> {
         match self.events.recv().await {
             Some(Event::Status(Status::Ready { bytes })) => Ok(bytes),
             Some(Event::Status(Status::Failed(failure))) => Err(failure),
@@ -65,7 +65,7 @@ impl Incoming {
     }
 
     /// Returns `None` only after the sender has confirmed the end and every byte has arrived.
-    pub async fn data(&mut self) -> Result<Option<Bytes>, Failure> {
+    pub async fn data(&mut self) -> Result<Option<Bytes>, AdminFailure> {
         match self.events.recv().await {
             Some(Event::Data(data)) => {
                 self.received += data.len() as u64;
@@ -78,13 +78,13 @@ impl Incoming {
     }
 
     /// Waits for the result of an operation that sends no data.
-    pub async fn finished(mut self) -> Result<(), Failure> {
+    pub async fn finished(mut self) -> Result<(), AdminFailure> {
         while self.data().await?.is_some() {}
         Ok(())
     }
 }
 
-fn interrupted() -> Failure {
+fn interrupted() -> AdminFailure {
     "the transfer was interrupted".to_owned().into()
 }
 

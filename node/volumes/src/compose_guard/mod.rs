@@ -24,7 +24,7 @@ use shoal_model::io::runtime::label;
 use shoal_wire::containers::{ListedContainer, PLACEHOLDER_LABEL};
 use tracing::warn;
 
-use self::plan::{BLOCKING_NETWORK, Placeholder, Purpose, Step};
+use self::plan::{BLOCKING_NETWORK, GuardStep, Placeholder, Purpose};
 pub(crate) use self::plan::{GuardedService, YieldedNames, guarded_services};
 use crate::{ANCHOR_LABEL, Anchor};
 
@@ -52,14 +52,14 @@ impl Anchor {
         let (mut result, mut is_released) = (Ok(()), true);
         for step in &steps {
             // The removal of a notice confirms that Compose can run again.
-            if is_released || !matches!(step, Step::RemoveNotice { .. }) {
+            if is_released || !matches!(step, GuardStep::RemoveNotice { .. }) {
                 let executed = self.execute(step).await;
-                let releases = matches!(step, Step::Remove { .. } | Step::Unblock { .. });
+                let releases = matches!(step, GuardStep::Remove { .. } | GuardStep::Unblock { .. });
                 is_released &= executed.is_ok() || !releases;
                 result = result.and(executed);
             }
         }
-        result.map(|()| !steps.contains(&Step::Defer)).map_err(GuardError::Change)
+        result.map(|()| !steps.contains(&GuardStep::Defer)).map_err(GuardError::Change)
     }
 
     /// Stops a container that has just been created or started, if it is a second writer of one of the `services`.
@@ -82,27 +82,29 @@ impl Anchor {
         serde_json::from_value(listed.unwrap_or_default()).map_err(|error| error.to_string())
     }
 
-    async fn execute(&self, step: &Step) -> Result<(), String> {
+    async fn execute(&self, step: &GuardStep) -> Result<(), String> {
         let (path, body) = match step {
-            Step::Create(placeholder) => return self.create_placeholder(placeholder).await,
-            Step::Remove { id } | Step::RemoveNotice { id } => {
+            GuardStep::Create(placeholder) => return self.create_placeholder(placeholder).await,
+            GuardStep::Remove { id } | GuardStep::RemoveNotice { id } => {
                 return self.remove_container(id).await;
             }
-            Step::Defer => return Ok(()),
-            Step::Start { id } => (format!("/containers/{id}/start"), None),
-            Step::Rename { id, name } => (format!("/containers/{id}/rename?name={name}"), None),
+            GuardStep::Defer => return Ok(()),
+            GuardStep::Start { id } => (format!("/containers/{id}/start"), None),
+            GuardStep::Rename { id, name } => {
+                (format!("/containers/{id}/rename?name={name}"), None)
+            }
             // A database that shuts down in order would write its stale state over the task's files.
-            Step::Kill { id, name, service } => {
+            GuardStep::Kill { id, name, service } => {
                 warn!(
                     container = name,
                     service, "killing a second writer that Compose has started"
                 );
                 (format!("/containers/{id}/kill"), None)
             }
-            Step::Block { id } => {
+            GuardStep::Block { id } => {
                 (format!("/networks/{BLOCKING_NETWORK}/connect"), Some(json!({ "Container": id })))
             }
-            Step::Unblock { id } => (
+            GuardStep::Unblock { id } => (
                 format!("/networks/{BLOCKING_NETWORK}/disconnect"),
                 Some(json!({ "Container": id, "Force": true })),
             ),

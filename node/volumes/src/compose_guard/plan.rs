@@ -153,7 +153,7 @@ pub(super) struct Placeholder {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum GuardStep {
     Create(Placeholder),
     /// A placeholder stays for now, and a later pass has to remove it.
     Defer,
@@ -188,16 +188,19 @@ fn is_blocked(container: &ListedContainer) -> bool {
 }
 
 /// The steps for a container that has been created or started while its service is guarded.
-pub(super) fn intercept(services: &[GuardedService], container: &ListedContainer) -> Vec<Step> {
+pub(super) fn intercept(
+    services: &[GuardedService],
+    container: &ListedContainer,
+) -> Vec<GuardStep> {
     let mut steps = Vec::new();
     if let Some(service) = services.iter().find(|own| own.may_run && own.has_rival(container)) {
         let id = container.id.clone();
         if container.is_running() {
             let (name, service) = (container.name().to_owned(), service.name.clone());
-            steps.push(Step::Kill { id: id.clone(), name, service });
+            steps.push(GuardStep::Kill { id: id.clone(), name, service });
         }
         if !is_blocked(container) {
-            steps.push(Step::Block { id });
+            steps.push(GuardStep::Block { id });
         }
     }
     steps
@@ -287,7 +290,7 @@ pub(super) fn reconcile(
     containers: &[ListedContainer],
     volumes: &BTreeSet<String>,
     yielded: &YieldedNames,
-) -> Vec<Step> {
+) -> Vec<GuardStep> {
     let wanted = list_placeholders(services, containers, volumes, yielded);
     let busy = list_busy_stacks(services, containers, volumes);
     let is_busy = |container| project_of(container).is_some_and(|stack| busy.contains(stack));
@@ -309,15 +312,17 @@ pub(super) fn reconcile(
         }
         match wanted.get(name).filter(|wanted| is_own && stack == wanted.stack) {
             Some(Placeholder { purpose: Purpose::RunningName, .. }) if !container.is_running() => {
-                steps.push(Step::Start { id });
+                steps.push(GuardStep::Start { id });
             }
             Some(_) => {}
-            None if is_busy(container) => steps.push(Step::Defer),
-            None if name.ends_with(NOTICE_SUFFIX) => last_steps.push(Step::RemoveNotice { id }),
+            None if is_busy(container) => steps.push(GuardStep::Defer),
+            None if name.ends_with(NOTICE_SUFFIX) => {
+                last_steps.push(GuardStep::RemoveNotice { id })
+            }
             None => {
                 taken.remove(name);
                 freed.insert(name);
-                steps.push(Step::Remove { id });
+                steps.push(GuardStep::Remove { id });
             }
         }
     }
@@ -351,14 +356,14 @@ pub(super) fn reconcile(
         };
         if let Some(new_name) = new_name.filter(|new_name| !taken.contains(new_name.as_str())) {
             taken.remove(name);
-            steps.push(Step::Rename { id: id.clone(), name: new_name });
+            steps.push(GuardStep::Rename { id: id.clone(), name: new_name });
         }
         if !must_stop && is_blocked(container) {
-            steps.push(Step::Unblock { id });
+            steps.push(GuardStep::Unblock { id });
         }
     }
     let missing = wanted.into_values().filter(|wanted| !taken.contains(wanted.name.as_str()));
-    steps.extend(missing.map(Step::Create));
+    steps.extend(missing.map(GuardStep::Create));
     steps.extend(last_steps);
     steps
 }

@@ -46,19 +46,19 @@ fn steps(services: &[GuardedService], containers: &[ListedContainer], volume: &s
     let steps = plan::reconcile(OWNER, services, containers, &volumes, &YieldedNames::default());
     let described = steps.into_iter().filter_map(|step| {
         Some(match step {
-            Step::Create(Placeholder { name, purpose, .. }) => match purpose {
+            GuardStep::Create(Placeholder { name, purpose, .. }) => match purpose {
                 Purpose::RunningName => format!("run {name}"),
                 Purpose::StoppedName => format!("create {name}"),
                 Purpose::Notice => return None,
             },
-            Step::Defer => "defer".to_owned(),
-            Step::Start { id } => format!("start {id}"),
-            Step::Remove { id } => format!("remove {id}"),
-            Step::RemoveNotice { .. } => "remove the notice".to_owned(),
-            Step::Kill { id, .. } => format!("kill {id}"),
-            Step::Block { id } => format!("block {id}"),
-            Step::Unblock { id } => format!("unblock {id}"),
-            Step::Rename { name, .. } => format!("rename to {name}"),
+            GuardStep::Defer => "defer".to_owned(),
+            GuardStep::Start { id } => format!("start {id}"),
+            GuardStep::Remove { id } => format!("remove {id}"),
+            GuardStep::RemoveNotice { .. } => "remove the notice".to_owned(),
+            GuardStep::Kill { id, .. } => format!("kill {id}"),
+            GuardStep::Block { id } => format!("block {id}"),
+            GuardStep::Unblock { id } => format!("unblock {id}"),
+            GuardStep::Rename { name, .. } => format!("rename to {name}"),
         })
     });
     Vec::from_iter(described).join(", ")
@@ -209,5 +209,5 @@ fn a_container_name_that_another_project_uses_is_not_taken_when_it_becomes_free(
     yielded.update(&services, &[container("postgres", "running", &json!({}), "wiki")]);
     yielded.update(&services, &[]);
     let steps = plan::reconcile(OWNER, &services, &[], &["rows".to_owned()].into(), &yielded);
-    assert!(matches!(&steps[..], [Step::Create(only)] if only.name == NOTICE), "{steps:?}");
+    assert!(matches!(&steps[..], [GuardStep::Create(only)] if only.name == NOTICE), "{steps:?}");
 }

@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use shoal_replication::{Failure, MIN_PARTIAL_BYTES};
+use shoal_replication::{JobFailure, MIN_PARTIAL_BYTES};
 use shoal_volume_sync::{
     ConflictCopyDir, Dirs, DivergentRound, DraftLimits, Error, Position, Target,
 };
@@ -31,7 +31,7 @@ impl LocalVolumes {
         &self,
         volumes: &[String],
         cancelled: CancellationToken,
-    ) -> Result<ConflictKeeper, Failure> {
+    ) -> Result<ConflictKeeper, JobFailure> {
         Ok(ConflictKeeper {
             volumes: volumes.to_vec(),
             bundle: self.bundle_dirs(volumes, None).await?,

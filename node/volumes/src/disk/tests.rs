@@ -144,7 +144,7 @@ async fn rejoin(
     engine: &FakeEngine,
     cancelled: CancellationToken,
     before_commit: impl FnOnce(),
-) -> Result<(), Failure> {
+) -> Result<(), JobFailure> {
     let (mut target, mut inventory) = (Target::open(&[engine.dirs("db")]).unwrap(), Vec::new());
     target.inventory(&mut inventory).unwrap();
     let source = Source::from_inventory(&[engine.dirs("writer")], &mut inventory.as_slice());

@@ -1,7 +1,7 @@
 //! Suggests a size for a plain volume whose freezes approach their limit, beyond which no round would succeed.
 
 use membership::time::Millis;
-use shoal_replication::Snapshot;
+use shoal_replication::SnapshotOutcome;
 use shoal_system::lock::locked;
 
 use super::SizedVolumes;
@@ -15,12 +15,12 @@ pub(super) struct RecentFreezes([Millis; 3]);
 
 impl RecentFreezes {
     /// `limit` is the time that this freeze was allowed.
-    fn record(&mut self, snapshot: Snapshot, limit: Millis) {
+    fn record(&mut self, snapshot: SnapshotOutcome, limit: Millis) {
         let frozen = match snapshot {
-            Snapshot::Taken { frozen } => frozen,
+            SnapshotOutcome::Taken { frozen } => frozen,
             // The plain volumes of a bundle that has sized ones too.
-            Snapshot::Captured { frozen, .. } if frozen > Millis::ZERO => frozen,
-            Snapshot::TooLarge => limit,
+            SnapshotOutcome::Captured { frozen, .. } if frozen > Millis::ZERO => frozen,
+            SnapshotOutcome::TooLarge => limit,
             _ => return,
         };
         self.0.rotate_right(1);
@@ -33,7 +33,12 @@ impl RecentFreezes {
 }
 
 impl SizedVolumes {
-    pub(crate) fn record_freeze(&self, volumes: &[String], snapshot: Snapshot, limit: Millis) {
+    pub(crate) fn record_freeze(
+        &self,
+        volumes: &[String],
+        snapshot: SnapshotOutcome,
+        limit: Millis,
+    ) {
         let mut freezes = locked(&self.freezes);
         for volume in volumes {
             freezes.entry(volume.clone()).or_default().record(snapshot, limit);
@@ -55,13 +60,13 @@ mod tests {
     #[test]
     fn three_long_freezes_in_a_row_count_even_with_pauses_between_the_writes() {
         let (limit, mut freezes) = (Millis(2_000), RecentFreezes::default());
-        let taken = |ms| Snapshot::Taken { frozen: Millis(ms) };
+        let taken = |ms| SnapshotOutcome::Taken { frozen: Millis(ms) };
         for (snapshot, is_suggested) in [
             (taken(1_001), false),
-            (Snapshot::TooLarge, false),
-            (Snapshot::Unchanged, false),
+            (SnapshotOutcome::TooLarge, false),
+            (SnapshotOutcome::Unchanged, false),
             (taken(1_500), true),
-            (Snapshot::Unchanged, true),
+            (SnapshotOutcome::Unchanged, true),
             (taken(1_000), false),
         ] {
             freezes.record(snapshot, limit);

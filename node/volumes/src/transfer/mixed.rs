@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use shoal_replication::{Failure, Snapshot};
+use shoal_replication::{JobFailure, SnapshotOutcome};
 use shoal_volume_sync::{Dirs, Error, MixedRound, MixedSource, SentRound};
 use tracing::debug;
 
@@ -30,7 +30,7 @@ impl MixedSender {
         mut indexes: Vec<usize>,
         is_final: bool,
         max_age: Duration,
-    ) -> Result<Vec<usize>, Failure> {
+    ) -> Result<Vec<usize>, JobFailure> {
         if is_final {
             self.source.distrust_recent();
         } else {
@@ -47,7 +47,7 @@ impl MixedSender {
         cgroups: &[PathBuf],
         force: bool,
         limit: Duration,
-    ) -> Result<Snapshot, Failure> {
+    ) -> Result<SnapshotOutcome, JobFailure> {
         let taken = match self.round.take() {
             Some(round) => Ok(round),
             None => {
@@ -58,12 +58,12 @@ impl MixedSender {
         Ok(match taken {
             Ok(round) if round.is_redundant() && !force => {
                 self.source.skip(round);
-                Snapshot::Unchanged
+                SnapshotOutcome::Unchanged
             }
             Ok(round) => {
                 let (frozen, age) = (millis(round.scanned().frozen_for), millis(round.age()));
                 self.round = Some(round);
-                Snapshot::Captured { frozen, age, is_verifying: self.source.is_verifying() }
+                SnapshotOutcome::Captured { frozen, age, is_verifying: self.source.is_verifying() }
             }
             Err(failed) => failed,
         })

@@ -1,7 +1,7 @@
 //! Receives the first round on a host that reuses a former writer's data.
 
 use shoal_model::io::volumes::Position;
-use shoal_replication::Failure;
+use shoal_replication::JobFailure;
 
 use super::Stream;
 use crate::JobContext;
@@ -13,7 +13,7 @@ impl JobContext {
         volumes: &[String],
         stream: &Stream,
         position: Position,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         let keeper = self.local.conflict_keeper(volumes, stream.closed.clone()).await?;
         self.receive_data(volumes, stream, move |target, mut from, _| {
             keeper.keep_and_apply(target, &mut from, stored(position))

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use shoal_replication::{Failure, Snapshot};
+use shoal_replication::{JobFailure, SnapshotOutcome};
 use shoal_volume_sync::{Bases, BundleDifference, Dirs, Error, FreezeError, Frozen, Source};
 
 use crate::{SharedFreezer, failure, millis};
@@ -24,11 +24,11 @@ impl MethodCheck {
     }
 
     /// Fails if the stream has to start again.
-    pub(super) fn run(&mut self) -> Result<(), Failure> {
+    pub(super) fn run(&mut self) -> Result<(), JobFailure> {
         if self.checked_at.elapsed() > METHOD_CHECK_INTERVAL {
             self.checked_at = Instant::now();
             if Bases::find(&self.volumes).is_some() {
-                return Err(Failure::SnapshotsAvailable);
+                return Err(JobFailure::SnapshotsAvailable);
             }
         }
         Ok(())
@@ -41,7 +41,7 @@ pub(super) fn read_frozen<T>(
     cgroups: &[PathBuf],
     limit: Duration,
     read: impl FnOnce(Option<Frozen<'_>>, Option<Instant>) -> Result<T, Error>,
-) -> Result<Result<T, Snapshot>, Failure> {
+) -> Result<Result<T, SnapshotOutcome>, JobFailure> {
     let (result, elapsed) = if cgroups.is_empty() {
         (read(None, None), Duration::ZERO)
     } else {
@@ -58,9 +58,9 @@ pub(super) fn read_frozen<T>(
     match result {
         Ok(read) => Ok(Ok(read)),
         Err(Error::Thawed) if elapsed < limit => {
-            Ok(Err(Snapshot::Disturbed { frozen: millis(elapsed) }))
+            Ok(Err(SnapshotOutcome::Disturbed { frozen: millis(elapsed) }))
         }
-        Err(Error::Timeout | Error::Thawed) => Ok(Err(Snapshot::TooLarge)),
+        Err(Error::Timeout | Error::Thawed) => Ok(Err(SnapshotOutcome::TooLarge)),
         Err(error) => Err(failure(error)),
     }
 }
@@ -80,7 +80,7 @@ impl ScanSender {
     }
 
     /// Returns whether anything may have changed.
-    pub(super) fn prescan(&mut self, is_final: bool) -> Result<bool, Failure> {
+    pub(super) fn prescan(&mut self, is_final: bool) -> Result<bool, JobFailure> {
         if is_final {
             self.source.distrust_recent();
         } else {
@@ -96,7 +96,7 @@ impl ScanSender {
         cgroups: &[PathBuf],
         force: bool,
         limit: Duration,
-    ) -> Result<Snapshot, Failure> {
+    ) -> Result<SnapshotOutcome, JobFailure> {
         let mut bytes = Vec::new();
         let compared = read_frozen(freezer, cgroups, limit, |frozen, until| match frozen {
             Some(frozen) => self.source.frozen_difference(frozen, &mut bytes, until),
@@ -105,12 +105,12 @@ impl ScanSender {
         Ok(match compared {
             Ok(difference) if difference.is_empty() && !force => {
                 self.source.accept(difference);
-                Snapshot::Unchanged
+                SnapshotOutcome::Unchanged
             }
             Ok(difference) => {
                 let frozen = millis(difference.frozen_for);
                 self.round = Some((bytes, difference));
-                Snapshot::Taken { frozen }
+                SnapshotOutcome::Taken { frozen }
             }
             Err(failed) => failed,
         })

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use membership::time::{Instant, Now, Wall};
 use shoal_model::io::pod::{Exit, ExitKind};
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
-use shoal_model::lifecycle::pod::{Observation, Step, Supervisor};
+use shoal_model::lifecycle::pod::{Observation, PodStep, Supervisor};
 use shoal_model::lifecycle::primary::PrimaryProber;
 use shoal_model::lifecycle::probing::{Check, Outcome, Prober, Progress};
 use shoal_model::spec::RestartCondition;
@@ -61,8 +61,11 @@ impl Application {
         let stored = start.labels.get(&lifecycle::stored_label(start.task));
         let lifecycle = stored.and_then(|text| Lifecycle::from_stored(text));
         let layout = layout.or(lifecycle.as_ref().map(PodLayout::without_sandbox))?;
-        let first =
-            if layout.sandbox == SandboxStart::First { Step::StartSandbox } else { Step::Start(0) };
+        let first = if layout.sandbox == SandboxStart::First {
+            PodStep::StartSandbox
+        } else {
+            PodStep::Start(0)
+        };
         let seed = (start.task.0 >> 64) as u64;
         let mut application = Self {
             lifecycle: Arc::new(lifecycle.unwrap_or_default()),
@@ -106,16 +109,16 @@ impl Application {
         Observation::Running { since: self.now().wall, progress: Progress::Ready, problem: None }
     }
 
-    fn execute(&mut self, step: Step) {
+    fn execute(&mut self, step: PodStep) {
         match step {
-            Step::StartSandbox => self.sandbox = self.new_run(),
-            Step::Start(index) => self.start(index),
-            Step::Stop(index) => self.exit(index, 143),
-            Step::StopAll => {
+            PodStep::StartSandbox => self.sandbox = self.new_run(),
+            PodStep::Start(index) => self.start(index),
+            PodStep::Stop(index) => self.exit(index, 143),
+            PodStep::StopAll => {
                 (0..self.containers.len()).for_each(|index| self.exit(index, 143));
                 self.sandbox = Observation::Absent;
             }
-            Step::Wake(at) => self.restart_at = at,
+            PodStep::Wake(at) => self.restart_at = at,
         }
     }
 
@@ -251,6 +254,6 @@ impl Application {
             found.containers.clear();
         }
         steps.iter().for_each(|step| self.execute(*step));
-        steps.contains(&Step::Start(self.main()))
+        steps.contains(&PodStep::Start(self.main()))
     }
 }

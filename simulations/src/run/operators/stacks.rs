@@ -13,7 +13,7 @@ use shoal_model::slot::SlotId;
 use shoal_model::spec::is_equivalent;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::spec::update::WATCH_LABEL;
-use shoal_release::{Change, Step};
+use shoal_release::{Change, DeployStep};
 
 use super::service;
 use crate::models::links::HostIx;
@@ -108,7 +108,7 @@ impl Migration {
 
 #[derive(Debug, Default)]
 pub(crate) struct StackPlan {
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<DeployStep>,
     pub(super) specs: BTreeMap<String, Value>,
     /// The services that exist.
     pub(super) stored: BTreeMap<String, ServiceInfo>,
@@ -171,8 +171,12 @@ impl StackPlan {
                 Some(_) => Change::Keep,
             };
             let starts_tasks = change == Change::Create || !preview.outdated.is_empty();
-            let mut step =
-                Step::new(&preview.spec.submitted, change, starts_tasks, preview.runs_predeploy);
+            let mut step = DeployStep::new(
+                &preview.spec.submitted,
+                change,
+                starts_tasks,
+                preview.runs_predeploy,
+            );
             let dependency = DEPENDENCIES.into_iter().find(|(name, _)| *name == step.name);
             step.after.extend(dependency.map(|(_, after)| after.to_owned()));
             plan.specs.insert(step.name.clone(), spec);
@@ -180,10 +184,10 @@ impl StackPlan {
             plan.restarts
                 .extend(preview.outdated.iter().map(|slot| SlotId { service: id, slot: *slot }));
         }
-        plan.steps.extend(orphans.into_iter().map(|service| Step {
+        plan.steps.extend(orphans.into_iter().map(|service| DeployStep {
             name: service.name.clone(),
             change: Change::Remove,
-            ..Step::default()
+            ..DeployStep::default()
         }));
         Ok(plan)
     }

@@ -70,7 +70,7 @@ pub struct File {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub namespaces: Vec<Namespace>,
     #[serde(default)]
-    pub timeline: Vec<Step>,
+    pub timeline: Vec<RawStep>,
     pub churn: Option<Churn>,
     #[serde(default)]
     pub expect: Expect,
@@ -156,7 +156,7 @@ pub struct Update {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Step {
+pub struct RawStep {
     pub at: String,
     #[serde(rename = "do")]
     pub action: String,

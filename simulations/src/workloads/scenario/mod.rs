@@ -25,7 +25,7 @@ use self::action::Action;
 use self::expect::Expect;
 use self::layout::Layout;
 use self::problem::Problems;
-use self::step::{Step, quality, range};
+use self::step::{ScenarioStep, quality, range};
 use crate::kernel::time::Span;
 use crate::models::engine::EngineBehavior;
 use crate::models::gossip::GossipTiming;
@@ -73,7 +73,7 @@ pub struct Scenario {
     /// The services' initial loads, in millicores.
     pub loads: Vec<(String, u64)>,
     pub namespaces: Vec<(String, ShareChange)>,
-    pub steps: Vec<Step>,
+    pub steps: Vec<ScenarioStep>,
     pub churn: Option<Churn>,
     pub expect: Expect,
     /// Notes for the reader on how the file was mapped to a real cluster.
@@ -215,7 +215,7 @@ impl Scenario {
 /// Redirects a step on a service that exists only in the file to the cluster's largest service, scaling replica counts
 /// proportionally. Returns a note for the reader.
 fn map_to_cluster(
-    step: &mut Step,
+    step: &mut ScenarioStep,
     written: &[Value],
     services: &[Value],
     (name, replicas): &(String, u64),
@@ -288,19 +288,21 @@ fn steps(
     network: Quality,
     duration: Span,
     problems: &mut Problems,
-) -> Vec<Step> {
+) -> Vec<ScenarioStep> {
     let mut names = Vec::new();
     let mut steps = Vec::new();
     for (n, raw) in file.timeline.iter().enumerate() {
         let path = format!("timeline[{}]", n + 1);
-        let Some(step) = Step::check(raw, &path, layout, &mut names, network, problems) else {
+        let Some(step) = ScenarioStep::check(raw, &path, layout, &mut names, network, problems)
+        else {
             continue;
         };
         if step.start_times().next_back().is_some_and(|last| last > duration) {
             let text = format!("is after the end of the scenario: the duration is {duration}");
             problems.add(&path, "at", text);
         }
-        let copied = |before: &Step| before.action == Action::CopyDisk && before.at <= step.at;
+        let copied =
+            |before: &ScenarioStep| before.action == Action::CopyDisk && before.at <= step.at;
         if step.action == Action::RestoreDisk && !steps.iter().any(copied) {
             let text =
                 "there is no copy to restore: add a step with `do = \"copy-disk\"` before it";

@@ -11,7 +11,7 @@ use super::Scenario;
 use super::action::Action;
 use super::expect::EndState;
 use super::inject::inject;
-use super::step::Step;
+use super::step::ScenarioStep;
 use crate::checks::{Invariant, Violation};
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::{At, Span};
@@ -314,7 +314,7 @@ impl Player<'_> {
     }
 
     /// Applies the disk actions that span more than one instant.
-    fn disks(&mut self, step: &Step, hosts: &[HostIx], mark: usize) {
+    fn disks(&mut self, step: &ScenarioStep, hosts: &[HostIx], mark: usize) {
         for host in hosts {
             let world = &mut self.run.world;
             match step.action {
@@ -368,7 +368,7 @@ impl Player<'_> {
         text
     }
 
-    fn describe(&self, step: &Step, hosts: &[HostIx], to: &[HostIx]) -> String {
+    fn describe(&self, step: &ScenarioStep, hosts: &[HostIx], to: &[HostIx]) -> String {
         let on = self.names(hosts);
         let detail = match &step.action {
             Action::Create(spec) => spec["Name"].as_str().unwrap_or_default().to_owned(),

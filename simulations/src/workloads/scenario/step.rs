@@ -2,7 +2,7 @@
 
 use super::action::{ACTIONS, Action, ActionDef};
 use super::amount;
-use super::file::{Step as Raw, Texts};
+use super::file::{RawStep, Texts};
 use super::layout::Layout;
 use super::problem::{Problems, nearest};
 use super::service;
@@ -15,7 +15,7 @@ const MAX_TIMES: u32 = 1_000_000;
 
 /// A validated step.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Step {
+pub struct ScenarioStep {
     pub at: Span,
     /// The interval between repetitions; `times` is the total count.
     pub every: Span,
@@ -51,7 +51,7 @@ pub(super) fn range(texts: &Texts) -> Result<(Span, Span), String> {
 }
 
 /// Returns the action-specific keys that the step sets.
-fn given(raw: &Raw) -> Vec<&'static str> {
+fn given(raw: &RawStep) -> Vec<&'static str> {
     let keys = [
         ("on", raw.on.is_some()),
         ("from", raw.from.is_some()),
@@ -85,7 +85,7 @@ fn accepted_keys(word: &ActionDef) -> Vec<&'static str> {
     keys
 }
 
-fn check_keys(raw: &Raw, word: &ActionDef, path: &str, problems: &mut Problems) {
+fn check_keys(raw: &RawStep, word: &ActionDef, path: &str, problems: &mut Problems) {
     let present = given(raw);
     let accepted = accepted_keys(word);
     for key in &present {
@@ -127,9 +127,9 @@ pub(super) fn quality(
     }
 }
 
-impl Step {
+impl ScenarioStep {
     pub(super) fn check(
-        raw: &Raw,
+        raw: &RawStep,
         path: &str,
         layout: &Layout,
         names: &mut Vec<String>,
@@ -201,7 +201,7 @@ impl Step {
 
 fn action(
     word: &str,
-    raw: &Raw,
+    raw: &RawStep,
     path: &str,
     base: Quality,
     problems: &mut Problems,
@@ -282,7 +282,7 @@ fn action(
 }
 
 /// Whether the `disk` key is `other` rather than `kept`.
-fn disk_is(raw: &Raw, other: &str, path: &str, problems: &mut Problems) -> bool {
+fn disk_is(raw: &RawStep, other: &str, path: &str, problems: &mut Problems) -> bool {
     match raw.disk.as_deref() {
         None | Some("kept") => false,
         Some(word) if word == other && raw.lasts.is_some() => true,

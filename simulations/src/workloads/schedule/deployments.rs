@@ -1,7 +1,7 @@
 //! The deployment workload of random runs: a service for each set of [`Features`], and further watched ones, with updates, promotions and requests.
 
 use super::draw::FIRST_DEPLOYED;
-use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
+use super::{FAULT_FREE_MS, RunStep, Schedule, StepAction, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::operators::{Features, OperatorAction, ServiceParams};
@@ -13,7 +13,8 @@ impl Schedule {
     pub(super) fn draw_deployments(&mut self, rng: &mut SimRng) {
         self.deployments = true;
         let act = OperatorAction::CreateNetwork { network: NETWORK, subnet: None };
-        self.steps.push(Step { at_ms: UP_MS + 500, action: StepAction::Operator { on: 0, act } });
+        self.steps
+            .push(RunStep { at_ms: UP_MS + 500, action: StepAction::Operator { on: 0, act } });
         for (service, features) in
             (FIRST_DEPLOYED..).zip(Features::ALL.into_iter().chain([Features::Watched; 2]))
         {

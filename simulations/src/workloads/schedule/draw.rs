@@ -1,7 +1,7 @@
 //! Optional workloads of random runs: jobs, one-shot tasks, changing labels, secrets and configs, and networks. Each
 //! has its own random stream, so the rest of a run is the same with or without it.
 
-use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
+use super::{FAULT_FREE_MS, RunStep, Schedule, StepAction, UP_MS};
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::Span;
 use crate::run::faults::{Fault, Kind};
@@ -39,7 +39,7 @@ impl Schedule {
     /// Adds an operator's action on a random host.
     pub(super) fn add_action(&mut self, at_ms: u64, act: OperatorAction, rng: &mut SimRng) {
         let on = rng.below(u64::from(self.hosts)) as u32;
-        self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+        self.steps.push(RunStep { at_ms, action: StepAction::Operator { on, act } });
     }
 
     /// Adds jobs. Each job is executed once or a few times.
@@ -90,7 +90,7 @@ impl Schedule {
         while at_ms < self.heal_ms {
             let [on, host] = [0; 2].map(|_| rng.below(u64::from(self.hosts)) as u32);
             let act = OperatorAction::Label { host, on: rng.per_mille(500) };
-            self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+            self.steps.push(RunStep { at_ms, action: StepAction::Operator { on, act } });
             at_ms += rng.long_tailed(Span::secs(3), Span::secs(90)).as_ms();
         }
     }
@@ -264,7 +264,7 @@ impl Schedule {
                     port: port(rng),
                 };
                 if at_ms < heal_ms {
-                    steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+                    steps.push(RunStep { at_ms, action: StepAction::Operator { on, act } });
                 }
             }
         }
@@ -352,8 +352,9 @@ impl Schedule {
                 Fault { kind: Kind::JoinStorm, hosts: vec![], lasts_ms: 0, amount: 0 },
             ),
         ];
-        self.steps
-            .extend(faults.map(|(at_ms, fault)| Step { at_ms, action: StepAction::Fault(fault) }));
+        self.steps.extend(
+            faults.map(|(at_ms, fault)| RunStep { at_ms, action: StepAction::Fault(fault) }),
+        );
         self.heal_ms = self.heal_ms.max(at_ms + lasts_ms);
     }
 
@@ -380,7 +381,7 @@ impl Schedule {
         self.steps.extend(
             faults
                 .into_iter()
-                .map(|(at_ms, fault)| Step { at_ms, action: StepAction::Fault(fault) }),
+                .map(|(at_ms, fault)| RunStep { at_ms, action: StepAction::Fault(fault) }),
         );
         self.heal_ms = self.heal_ms.max(at_ms + 55_000);
     }
@@ -389,7 +390,8 @@ impl Schedule {
         let partition = Some("fenced".to_owned());
         let draft = ServiceParams { partition, ..ServiceParams::web(u64::from(self.hosts)) };
         let act = OperatorAction::Create { service, draft };
-        self.steps.push(Step { at_ms: UP_MS + 1_000, action: StepAction::Operator { on: 0, act } });
+        self.steps
+            .push(RunStep { at_ms: UP_MS + 1_000, action: StepAction::Operator { on: 0, act } });
     }
 
     /// Returns the prefix length of the smallest subnet with enough blocks for all hosts, however often each was

@@ -1,6 +1,6 @@
 //! The faults of random runs: one at a time, or as overlapping mixes.
 
-use super::{FAULT_FREE_MS, FaultDensity, Schedule, Step, StepAction, UP_MS};
+use super::{FAULT_FREE_MS, FaultDensity, RunStep, Schedule, StepAction, UP_MS};
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::Span;
 use crate::run::faults::{FailureDomains, Fault, KINDS, Kind, Mix};
@@ -85,6 +85,6 @@ impl Schedule {
     }
 
     pub(super) fn add_fault(&mut self, at_ms: u64, fault: Fault) {
-        self.steps.push(Step { at_ms, action: StepAction::Fault(fault) });
+        self.steps.push(RunStep { at_ms, action: StepAction::Fault(fault) });
     }
 }

@@ -1,7 +1,7 @@
 //! The groups of a random run, and the planned work that operators begin on them through any node, often two at once.
 
 use super::draw::GROUPS;
-use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
+use super::{FAULT_FREE_MS, RunStep, Schedule, StepAction, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::faults::{Fault, Kind};
@@ -49,7 +49,7 @@ impl Schedule {
                 let mut hosts = vec![host];
                 hosts.extend(rng.per_mille(500).then_some((host + 1) % self.hosts));
                 let fault = Fault { kind: Kind::Shutdown, hosts, lasts_ms, amount: 0 };
-                return self.steps.push(Step { at_ms, action: StepAction::Fault(fault) });
+                return self.steps.push(RunStep { at_ms, action: StepAction::Fault(fault) });
             }
             14..16 => OperatorAction::Scale {
                 service,

@@ -36,7 +36,7 @@ use crate::run::faults::Kind;
 use crate::run::operators::ActionGenerator;
 use crate::run::operators::stacks::StackService;
 
-use crate::run::{Run, RunSpec, Step, StepAction};
+use crate::run::{Run, RunSpec, RunStep, StepAction};
 
 /// The version that files are written in.
 pub const VERSION: u16 = 1;
@@ -159,7 +159,7 @@ pub struct Schedule {
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
-    pub steps: Vec<Step>,
+    pub steps: Vec<RunStep>,
 }
 
 impl Schedule {
@@ -275,7 +275,7 @@ impl Schedule {
         while at_ms < self.heal_ms {
             let on = rng.below(u64::from(self.hosts)) as u32;
             if let Some(act) = generator.draw(rng) {
-                self.steps.push(Step { at_ms, action: StepAction::Operator { on, act } });
+                self.steps.push(RunStep { at_ms, action: StepAction::Operator { on, act } });
             }
             at_ms += rng.long_tailed(Span::ms(200), Span::secs(20)).as_ms();
         }

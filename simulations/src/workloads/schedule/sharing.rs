@@ -4,7 +4,7 @@
 use shoal_model::access::namespace::ShareChange;
 
 use super::draw::FIRST_SHARING;
-use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
+use super::{FAULT_FREE_MS, RunStep, Schedule, StepAction, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::operators::{OperatorAction, ServiceParams, SharingParams};
@@ -89,7 +89,7 @@ impl Schedule {
             (500, OperatorAction::Create { service, draft }),
             (3_000, OperatorAction::Share { service, change }),
         ] {
-            self.steps.push(Step {
+            self.steps.push(RunStep {
                 at_ms: UP_MS + delay_ms,
                 action: StepAction::Operator { on: 0, act },
             });

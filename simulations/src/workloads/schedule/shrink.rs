@@ -3,7 +3,7 @@
 //! Uses delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002): removes
 //! ever smaller parts of the list as long as the run still violates the same check.
 
-use super::{Schedule, Step, StepAction};
+use super::{RunStep, Schedule, StepAction};
 use crate::checks::Invariant;
 use crate::metrics::Outcome;
 use crate::models::node_core::CoreFactory;
@@ -179,7 +179,7 @@ impl Schedule {
     }
 }
 
-impl Step {
+impl RunStep {
     fn weaken(&mut self) {
         match &mut self.action {
             StepAction::Fault(fault) => fault.lasts_ms /= 2,

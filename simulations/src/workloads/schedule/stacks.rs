@@ -8,7 +8,7 @@ use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::operators::OperatorAction;
 use crate::run::operators::stacks::{Defect, Migration, StackService};
-use crate::run::{Step, StepAction};
+use crate::run::{RunStep, StepAction};
 
 impl Schedule {
     pub(super) fn draw_stack(&mut self, rng: &mut SimRng) {
@@ -47,7 +47,7 @@ impl Schedule {
             if at_ms.is_multiple_of(5) {
                 let on = (at_ms / 5 % u64::from(self.hosts)) as u32;
                 let action = StepAction::Operator { on, act: deploy.clone() };
-                self.steps.push(Step { at_ms, action });
+                self.steps.push(RunStep { at_ms, action });
             }
             let is_rollback = at_ms > first_ms && at_ms % 7 < 2;
             let act = if is_rollback { OperatorAction::RollBackStack } else { deploy };

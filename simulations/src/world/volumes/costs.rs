@@ -2,7 +2,7 @@
 
 use membership::time::Millis;
 use shoal_model::io::volumes::VolumeRole;
-use shoal_replication::{Failure, Job, Snapshot};
+use shoal_replication::{Job, JobFailure, SnapshotOutcome};
 
 use super::World;
 use super::light_load::is_routine;
@@ -68,7 +68,7 @@ impl World {
         ix: HostIx,
         volume: &str,
         limit: Millis,
-    ) -> Result<Snapshot, Failure> {
+    ) -> Result<SnapshotOutcome, JobFailure> {
         let cost = self.read_cost(ix);
         if cost.fails {
             return Err("the volume cannot be read".into());
@@ -83,7 +83,11 @@ impl World {
             let volumes = &mut self.hosts[ix.i()].volumes;
             volumes.paused_until = volumes.paused_until.max(self.now + pause);
         }
-        Ok(if frozen > limit { Snapshot::TooLarge } else { Snapshot::Taken { frozen } })
+        Ok(if frozen > limit {
+            SnapshotOutcome::TooLarge
+        } else {
+            SnapshotOutcome::Taken { frozen }
+        })
     }
 
     pub(super) fn free_space(&self, ix: HostIx) -> u64 {
@@ -91,7 +95,7 @@ impl World {
     }
 
     /// Fails a job that stores data on a full disk.
-    pub(super) fn require_space(&self, ix: HostIx) -> Result<(), Failure> {
-        if self.free_space(ix) == 0 { Err(Failure::NoSpace) } else { Ok(()) }
+    pub(super) fn require_space(&self, ix: HostIx) -> Result<(), JobFailure> {
+        if self.free_space(ix) == 0 { Err(JobFailure::NoSpace) } else { Ok(()) }
     }
 }

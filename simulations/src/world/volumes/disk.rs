@@ -2,7 +2,7 @@
 
 use shoal_model::io::volumes::{VolumeMark, VolumeRole};
 use shoal_replication::{
-    Failure, Inspection, Job, JobResult, Outcome, VolumeState, Writer, WriterKind,
+    Inspection, Job, JobFailure, JobResult, Outcome, VolumeState, Writer, WriterKind,
 };
 
 use super::{VolumeBug, World};
@@ -79,7 +79,7 @@ impl World {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn volume(&mut self, ix: HostIx, name: &str) -> Result<&mut Volume, Failure> {
+    pub(super) fn volume(&mut self, ix: HostIx, name: &str) -> Result<&mut Volume, JobFailure> {
         self.hosts[ix.i()]
             .volumes
             .local
@@ -142,12 +142,12 @@ impl World {
         state
     }
 
-    fn keep_as_conflict(&mut self, ix: HostIx, name: &str) -> Result<(), Failure> {
+    fn keep_as_conflict(&mut self, ix: HostIx, name: &str) -> Result<(), JobFailure> {
         self.keep_as(ix, name, "kept")
     }
 
     /// Moves the volume's entries into a conflict copy, whose name has `kind` in it.
-    pub(super) fn keep_as(&mut self, ix: HostIx, name: &str, kind: &str) -> Result<(), Failure> {
+    pub(super) fn keep_as(&mut self, ix: HostIx, name: &str, kind: &str) -> Result<(), JobFailure> {
         let fingerprint = self.writes.next_fingerprint();
         let empty = Volume { fingerprint, ..Volume::default() };
         let last = std::mem::replace(self.volume(ix, name)?, empty).last;
@@ -167,7 +167,7 @@ impl World {
         Ok(())
     }
 
-    fn restore(&mut self, ix: HostIx, name: &str, from: &str) -> Result<(), Failure> {
+    fn restore(&mut self, ix: HostIx, name: &str, from: &str) -> Result<(), JobFailure> {
         if self.is_used(ix, name) {
             return Err("the volume is in use".into());
         }

@@ -5,7 +5,7 @@
 
 use membership::id::NodeId;
 use shoal_model::io::volumes::VolumeRole;
-use shoal_replication::{Failure, Outcome, Request, Response, StreamId};
+use shoal_replication::{JobFailure, Outcome, Request, Response, StreamId};
 
 use super::transfer::{Frame, Progress};
 use super::{VolumeBug, World};
@@ -71,7 +71,7 @@ impl World {
     }
 
     /// Begins this host's reread for a call, unless it has begun. Returns `false` once it is complete.
-    fn keep_reading(&mut self, ix: HostIx, call: StreamId) -> Result<bool, Failure> {
+    fn keep_reading(&mut self, ix: HostIx, call: StreamId) -> Result<bool, JobFailure> {
         if self.endpoint(ix, call)?.reread_until.is_none() {
             let until = self.now + self.draw_reread_time(ix);
             self.endpoint(ix, call)?.reread_until = Some(until);

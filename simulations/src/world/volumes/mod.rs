@@ -24,7 +24,7 @@ use membership::time::Millis;
 use shoal_model::io::command::{Command, CommandError, Reply};
 use shoal_model::io::volumes::{Loss, VolumeAssignments, VolumeMark, VolumeReport, VolumeRole};
 use shoal_model::io::{CommandId, Input};
-use shoal_replication::{Action, Failure, Job, JobId, JobResult, Outcome, Replicator, StreamId};
+use shoal_replication::{Action, Job, JobFailure, JobId, JobResult, Outcome, Replicator, StreamId};
 
 pub use self::bundles::BundleEvent;
 pub use self::keeper::CgroupFault;
@@ -394,7 +394,7 @@ impl World {
         result: &Result<Reply, CommandError>,
     ) {
         let result = result.as_ref().map(Outcome::from);
-        let result = result.map_err(|error| Failure::Other(error.to_string()));
+        let result = result.map_err(|error| JobFailure::Other(error.to_string()));
         self.finish_job(ix, JobId(id.0 - FIRST_COMMAND), result);
     }
 }

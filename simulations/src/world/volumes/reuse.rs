@@ -1,7 +1,7 @@
 //! A former writer that builds its standby copy on the data that it has.
 
 use shoal_model::io::volumes::{VolumeAssignment, VolumeMark};
-use shoal_replication::{Failure, MIN_PARTIAL_BYTES};
+use shoal_replication::{JobFailure, MIN_PARTIAL_BYTES};
 
 use super::{VolumeBug, World};
 use crate::models::links::HostIx;
@@ -31,7 +31,7 @@ impl World {
         &mut self,
         ix: HostIx,
         volumes: &[String],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), JobFailure> {
         if self.volume_bug == Some(VolumeBug::OverwritesReusedData) {
             return Ok(());
         }

@@ -3,7 +3,7 @@
 //! A snapshot's id is its last entry. The background scrub is not modelled, because its pause is longer than a run.
 
 use membership::time::Millis;
-use shoal_replication::{Failure, Snapshot, StreamId};
+use shoal_replication::{JobFailure, SnapshotOutcome, StreamId};
 
 use super::{VolumeBug, World};
 use crate::kernel::time::{At, Span};
@@ -77,7 +77,7 @@ impl World {
         current: Vec<Volume>,
         force: bool,
         (max_freeze, max_age): (Millis, Millis),
-    ) -> Result<Snapshot, Failure> {
+    ) -> Result<SnapshotOutcome, JobFailure> {
         self.require_space(ix)?;
         let (now, bug) = (self.now, self.volume_bug);
         let endpoint = self.endpoint(ix, stream)?;
@@ -87,12 +87,12 @@ impl World {
         if !force
             && base.iter().map(|volume| volume.last).eq(current.iter().map(|volume| volume.last))
         {
-            return Ok(Snapshot::Unchanged);
+            return Ok(SnapshotOutcome::Unchanged);
         }
         let mut frozen = Millis::ZERO;
         if volumes.len() > 1 && volumes.iter().any(|name| self.is_used(ix, name)) {
             match self.read_frozen(ix, &volumes[0], max_freeze)? {
-                Snapshot::Taken { frozen: span } => frozen = span,
+                SnapshotOutcome::Taken { frozen: span } => frozen = span,
                 failed => return Ok(failed),
             }
         }
@@ -111,11 +111,11 @@ impl World {
         }
         self.endpoint(ix, stream)?.snapshot = Some((captured, at));
         let age = if bug == Some(VolumeBug::HidesSnapshotAge) { 0 } else { now.since(at).as_ms() };
-        Ok(Snapshot::Captured { frozen, age: Millis(age), is_verifying })
+        Ok(SnapshotOutcome::Captured { frozen, age: Millis(age), is_verifying })
     }
 
     /// Compares the last slice of a scrub on a standby.
-    pub(super) fn scrub(&mut self, ix: HostIx, volumes: &[String]) -> Result<(), Failure> {
+    pub(super) fn scrub(&mut self, ix: HostIx, volumes: &[String]) -> Result<(), JobFailure> {
         let now = self.now;
         for name in volumes {
             let volume = self.volume(ix, name)?;

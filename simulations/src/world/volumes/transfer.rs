@@ -9,7 +9,7 @@ use membership::id::NodeId;
 use membership::time::Millis;
 use shoal_model::io::volumes::{Position, VolumeMark};
 use shoal_replication::{
-    Failure, Job, JobId, JobResult, Outcome, Request, Response, Snapshot, StreamId,
+    Job, JobFailure, JobId, JobResult, Outcome, Request, Response, SnapshotOutcome, StreamId,
 };
 
 use super::snapshots::SnapshotStream;
@@ -68,7 +68,7 @@ impl Endpoint {
 }
 
 /// `Ok(None)`: the job has to wait.
-pub(super) type Progress = Result<Option<Outcome>, Failure>;
+pub(super) type Progress = Result<Option<Outcome>, JobFailure>;
 
 fn private_stream(job: JobId) -> StreamId {
     StreamId(FIRST_PRIVATE_STREAM + job.0)
@@ -93,7 +93,7 @@ impl World {
         &mut self,
         ix: HostIx,
         stream: StreamId,
-    ) -> Result<&mut Endpoint, Failure> {
+    ) -> Result<&mut Endpoint, JobFailure> {
         self.driver(ix)
             .and_then(|driver| driver.streams.get_mut(&stream))
             .ok_or_else(|| BROKEN.into())
@@ -132,7 +132,7 @@ impl World {
                 StandbyEvent::BulkReceived { is_still_valid },
             );
         }
-        let result = result.or(late.then_some(Err(Failure::Timeout)));
+        let result = result.or(late.then_some(Err(JobFailure::Timeout)));
         if result.is_some() {
             self.close_stream(ix, private_stream(id), None);
         }
@@ -290,7 +290,7 @@ impl World {
         id: JobId,
         to: NodeId,
         request: &Request,
-    ) -> Result<Option<Frame>, Failure> {
+    ) -> Result<Option<Frame>, JobFailure> {
         let stream = private_stream(id);
         if self.endpoint(ix, stream).is_err() {
             self.call(ix, stream, to, request)?;
@@ -299,7 +299,7 @@ impl World {
         self.receive(ix, stream)
     }
 
-    fn receive(&mut self, ix: HostIx, stream: StreamId) -> Result<Option<Frame>, Failure> {
+    fn receive(&mut self, ix: HostIx, stream: StreamId) -> Result<Option<Frame>, JobFailure> {
         let endpoint = self.endpoint(ix, stream)?;
         if let Some(frame) = endpoint.inbox.pop_front() {
             return Ok(Some(frame));
@@ -312,7 +312,7 @@ impl World {
         &mut self,
         ix: HostIx,
         stream: StreamId,
-    ) -> Result<(HostIx, StreamId), Failure> {
+    ) -> Result<(HostIx, StreamId), JobFailure> {
         let endpoint = self.endpoint(ix, stream)?;
         let ((peer, boot, theirs), closed) = (endpoint.peer, endpoint.closed_by_peer);
         let open = !closed && self.hosts[peer.i()].runs(boot) && self.is_connected(ix, peer);
@@ -367,7 +367,7 @@ impl World {
         }
     }
 
-    fn read(&mut self, ix: HostIx, volumes: &[String]) -> Result<Vec<Volume>, Failure> {
+    fn read(&mut self, ix: HostIx, volumes: &[String]) -> Result<Vec<Volume>, JobFailure> {
         volumes.iter().map(|name| self.volume(ix, name).map(|volume| *volume)).collect()
     }
 
@@ -379,7 +379,7 @@ impl World {
         force: bool,
         expected: Option<&[u64]>,
         (max_freeze, max_age): (Millis, Millis),
-    ) -> Result<Snapshot, Failure> {
+    ) -> Result<SnapshotOutcome, JobFailure> {
         let (now, bug) = (self.now, self.volume_bug);
         if bug == Some(VolumeBug::RestoresDuringWrites) && expected.is_none() {
             let volume = self.volume(ix, &volumes[0])?;
@@ -400,7 +400,7 @@ impl World {
         };
         let in_use = volumes.iter().any(|name| self.is_used(ix, name));
         if expected.is_some_and(|expected| in_use || fingerprints(&current) != expected) {
-            return Ok(Snapshot::Disturbed { frozen: Millis::ZERO });
+            return Ok(SnapshotOutcome::Disturbed { frozen: Millis::ZERO });
         }
         if expected.is_none() {
             self.note_cached_round(ix, volumes);
@@ -419,14 +419,14 @@ impl World {
             _ => fingerprints(before) == fingerprints(&current),
         });
         if unchanged && !force {
-            return Ok(Snapshot::Unchanged);
+            return Ok(SnapshotOutcome::Unchanged);
         }
         let snapshot = if in_use {
             self.read_frozen(ix, &volumes[0], max_freeze)?
         } else {
-            Snapshot::Taken { frozen: Millis::ZERO }
+            SnapshotOutcome::Taken { frozen: Millis::ZERO }
         };
-        if snapshot != Snapshot::TooLarge {
+        if snapshot != SnapshotOutcome::TooLarge {
             self.endpoint(ix, stream)?.snapshot = Some((current, now));
         }
         Ok(snapshot)

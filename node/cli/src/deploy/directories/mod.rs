@@ -62,7 +62,7 @@ fn is_name_of(path: &Path, directory: &Directory) -> bool {
         || Path::new(".").join(path) == Path::new(&directory.name)
 }
 
-struct Step {
+struct DirectoryStep {
     directory: Directory,
     content: Content,
     action: Action,
@@ -71,7 +71,7 @@ struct Step {
 /// What a deploy does with the directories of its services.
 #[derive(Default)]
 pub(super) struct Directories {
-    steps: Vec<Step>,
+    steps: Vec<DirectoryStep>,
 }
 
 /// The sources of the bind mounts in the Compose file.
@@ -188,7 +188,9 @@ impl Directories {
                 reasons.extend(links::find_misleading(directory, &binds));
             }
             match facts.decide() {
-                Ok(action) => steps.push(Step { directory: directory.clone(), content, action }),
+                Ok(action) => {
+                    steps.push(DirectoryStep { directory: directory.clone(), content, action })
+                }
                 Err(obstacle) => reasons.push(obstacle.describe(directory)),
             }
         }
@@ -215,7 +217,7 @@ impl Directories {
         let mut reasons = Vec::new();
         let taken =
             self.steps.iter().filter(|step| matches!(step.action, Action::Fill | Action::Move));
-        for Step { directory, action, .. } in taken {
+        for DirectoryStep { directory, action, .. } in taken {
             let real = RealPath::of(&directory.path);
             // A move stops the stack's own tasks.
             let writers = containers.iter().filter(|container| {
@@ -239,7 +241,7 @@ impl Directories {
     }
 
     pub(super) fn print(&self) -> Outcome {
-        for Step { directory, action, .. } in &self.steps {
+        for DirectoryStep { directory, action, .. } in &self.steps {
             print_wrapped("", &escape::line(&action.describe(directory)))?;
         }
         Ok(())
@@ -254,7 +256,7 @@ impl Directories {
             return Ok(());
         }
         let mut record = Record::read(client, &stack.name).await?;
-        for Step { directory, content, action } in &steps {
+        for DirectoryStep { directory, content, action } in &steps {
             let files = match (action, content.clone()) {
                 (Action::Fill, Content::Files { fingerprint }) => {
                     Some(Decided::Filled(fingerprint))

@@ -235,7 +235,7 @@ mod tests {
 
     use super::*;
 
-    type Step = fn(&Move) -> io::Result<()>;
+    type MoveStep = fn(&Move) -> io::Result<()>;
 
     fn project(root: &Path) -> Move {
         let (path, mountpoint) = (root.join("data"), root.join("volume/_data"));
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn a_move_continues_in_either_direction_after_each_of_its_steps() {
-        let steps: [Step; 5] = [
+        let steps: [MoveStep; 5] = [
             |moving| fs::write(aside(moving.path()), marker::MARKER),
             |moving| marker::set_aside(&moving.directory),
             Move::take,
@@ -266,7 +266,7 @@ mod tests {
                     step(&it).unwrap();
                     assert!(is_marker(it.path()) || it.path().join("rows").exists());
                 }
-                let (finish, place): (Step, _) = if goes_back {
+                let (finish, place): (MoveStep, _) = if goes_back {
                     (Move::go_back, it.path())
                 } else {
                     (Move::enter, &it.mountpoint)

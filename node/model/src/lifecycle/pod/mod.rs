@@ -61,7 +61,7 @@ pub enum Observation {
 
 /// An action for the runtime. Numbers are indexes into the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
+pub enum PodStep {
     StartSandbox,
     /// Starts a container, with a new root file system if it has run before.
     Start(usize),
@@ -161,7 +161,7 @@ impl Supervisor {
         self.outcome.get_or_insert(Outcome { code: NOT_STARTED, kind, reason: Some(reason) });
     }
 
-    /// Records that the engine has refused a [`Step::Start`].
+    /// Records that the engine has refused a [`PodStep::Start`].
     pub fn record_refusal(&mut self, index: usize, reason: &str, now: Now) {
         self.containers[index].begin_run();
         let exit = Exit {
@@ -182,7 +182,7 @@ impl Supervisor {
         sandbox: &Observation,
         found: &mut ObservedContainer,
         now: Now,
-    ) -> Vec<Step> {
+    ) -> Vec<PodStep> {
         debug_assert_eq!(observed.len(), self.containers.len());
         self.has_sandbox = matches!(sandbox, Observation::Running { .. });
         self.had_sandbox |= *sandbox != Observation::Absent;
@@ -200,7 +200,7 @@ impl Supervisor {
         self.report(found);
         match found.state {
             ContainerState::Running { .. } if found.stopping => Vec::new(),
-            ContainerState::Running { .. } if self.is_ending() => vec![Step::StopAll],
+            ContainerState::Running { .. } if self.is_ending() => vec![PodStep::StopAll],
             ContainerState::Running { .. } => {
                 (0..observed.len()).filter_map(|index| self.step(index, observed, now.at)).collect()
             }
@@ -324,23 +324,23 @@ impl Supervisor {
         self.layout.rules == Rules::Stack && index == self.layout.main()
     }
 
-    fn step(&mut self, index: usize, observed: &[Observation], at: Instant) -> Option<Step> {
+    fn step(&mut self, index: usize, observed: &[Observation], at: Instant) -> Option<PodStep> {
         let tracked = &self.containers[index];
         match tracked.status.state {
-            RunState::Waiting if self.is_next(index, observed) => Some(Step::Start(index)),
+            RunState::Waiting if self.is_next(index, observed) => Some(PodStep::Start(index)),
             RunState::Running { .. }
                 if tracked.failed_check.is_some() && !self.fails_task(index) =>
             {
-                Some(Step::Stop(index))
+                Some(PodStep::Stop(index))
             }
             RunState::BackingOff(_) => {
                 let delay = restart_delay(self.layout.rules, tracked.status.recent_exits);
                 let due = self.containers[index].restart_at.get_or_insert(at + delay);
                 let due = self.no_restart_before.max(*due);
                 Some(match self.layout.sandbox {
-                    SandboxStart::BeforeRestart if !self.has_sandbox => Step::StartSandbox,
-                    _ if at < due => Step::Wake(due),
-                    _ => Step::Start(index),
+                    SandboxStart::BeforeRestart if !self.has_sandbox => PodStep::StartSandbox,
+                    _ if at < due => PodStep::Wake(due),
+                    _ => PodStep::Start(index),
                 })
             }
             _ => None,

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use shoal_engine::CallError;
 use shoal_model::io::pod::RunState;
 use shoal_model::io::runtime::{ObservedContainer, STOPPING_SUFFIX, label};
-use shoal_model::lifecycle::pod::{Step, Supervisor};
+use shoal_model::lifecycle::pod::{PodStep, Supervisor};
 use shoal_model::spec::RestartCondition;
 use shoal_model::spec::lifecycle::Lifecycle;
 use shoal_model::spec::pod::{PodLayout, stored_label};
@@ -79,7 +79,7 @@ struct State {
     is_removed: bool,
     /// The containers that were running at the last report, by their index in the layout.
     running: BTreeMap<usize, Run>,
-    steps: BTreeSet<Step>,
+    steps: BTreeSet<PodStep>,
     /// Why the last step has to be repeated.
     obstacle: Option<String>,
     /// The id of the main container, even if that has been removed.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_engine::CallError;
 use shoal_model::io::pod::ExitKind;
 use shoal_model::io::runtime::{ObservedContainer, StartFailure};
-use shoal_model::lifecycle::pod::Step;
+use shoal_model::lifecycle::pod::PodStep;
 use shoal_model::spec::pod::{PREVIOUS_SUFFIX, SandboxStart};
 use shoal_system::mounts::require_mounted;
 use shoal_system::task::spawn_task;
@@ -35,11 +35,11 @@ impl Pod {
         self: &Arc<Self>,
         shared: &RuntimeState,
         holder: ObservedContainer,
-        step: Step,
+        step: PodStep,
     ) {
         let (pod, shared) = (Arc::clone(self), shared.this.clone());
         spawn_task(async move {
-            if let Step::Wake(at) = step {
+            if let PodStep::Wake(at) = step {
                 tokio::time::sleep(Duration::from_millis(at.since(now().at).0)).await;
             }
             let Some(shared) = shared.upgrade() else { return };
@@ -63,7 +63,7 @@ impl Pod {
         });
     }
 
-    fn finish_step(&self, step: Step, error: Option<StartError>) {
+    fn finish_step(&self, step: PodStep, error: Option<StartError>) {
         let mut state = self.state();
         state.steps.remove(&step);
         state.obstacle = None;
@@ -71,8 +71,8 @@ impl Pod {
         let is_final = reason != StartFailure::EngineUnavailable;
         let supervisor = &mut state.saved.supervisor;
         match step {
-            Step::Start(index) if is_final => supervisor.record_refusal(index, &message, now()),
-            Step::StartSandbox if is_final => {
+            PodStep::Start(index) if is_final => supervisor.record_refusal(index, &message, now()),
+            PodStep::StartSandbox if is_final => {
                 let reason =
                     format!("its container has exited, and cannot be restarted: {message}");
                 supervisor.abort(ExitKind::NotStarted, reason);
@@ -85,19 +85,21 @@ impl Pod {
         &self,
         shared: &RuntimeState,
         holder: &ObservedContainer,
-        step: Step,
+        step: PodStep,
     ) -> Result<(), StartError> {
         let grace = holder.stop_grace.map_or(DEFAULT_GRACE, |grace| Duration::from_millis(grace.0));
         match step {
-            Step::Wake(_) => Ok(()),
-            Step::Stop(index) => self.stop_unhealthy(shared, index, grace).await.map_err(postponed),
-            Step::StopAll => self.stop_ended(shared, grace).await.map_err(postponed),
+            PodStep::Wake(_) => Ok(()),
+            PodStep::Stop(index) => {
+                self.stop_unhealthy(shared, index, grace).await.map_err(postponed)
+            }
+            PodStep::StopAll => self.stop_ended(shared, grace).await.map_err(postponed),
             // A frozen pod may have lost the right to write its volumes.
             _ if holder.pid.is_some_and(shoal_volume_sync::is_frozen) => {
                 Err(postponed("the task is frozen"))
             }
-            Step::StartSandbox => self.start_sandbox(shared).await,
-            Step::Start(index) => {
+            PodStep::StartSandbox => self.start_sandbox(shared).await,
+            PodStep::Start(index) => {
                 if shared.network_watch.get().is_some_and(|network| network.lacks_rules_for(holder))
                 {
                     return Err(postponed("the packet rules are not loaded yet"));

@@ -59,7 +59,7 @@ impl Pod {
         }
     }
 
-    /// Executes [`shoal_model::lifecycle::pod::Step::StopAll`].
+    /// Executes [`shoal_model::lifecycle::pod::PodStep::StopAll`].
     pub(super) async fn stop_ended(
         &self,
         shared: &RuntimeState,

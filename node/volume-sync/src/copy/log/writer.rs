@@ -13,7 +13,7 @@ use crate::copy::{Copy, round};
 use crate::growth::Growth;
 use crate::journal::sync_directory;
 use crate::received::StepReader;
-use crate::steps::{FileSource, Step, Trailer};
+use crate::steps::{FileSource, StreamStep, Trailer};
 use crate::subvolume::store::Store;
 use crate::tree::{FileKind, Tree};
 use crate::{Dirs, Error, Mark, Position, crash, damage};
@@ -83,15 +83,15 @@ fn measure(received: &mut StepReader<'_>, tree: &Tree, limit: u64) -> Option<u64
     let (mut growth, mut steps) = (Growth::default(), 0);
     while let Some(step) = received.next().ok()? {
         let is_in_place = match &step {
-            Step::File { name, source: FileSource::Same, len, .. } => {
+            StreamStep::File { name, source: FileSource::Same, len, .. } => {
                 // The file system may refuse a great length, which must show before the round is acknowledged.
                 let found = tree.lookup(name).ok()?;
                 found.kind == FileKind::File && len.saturating_sub(found.stamp.len) <= limit
             }
-            Step::Finish { name, .. } => tree.dir(&name.0).is_ok(),
-            Step::Data { .. } | Step::Hole { .. } | Step::Allocate => true,
+            StreamStep::Finish { name, .. } => tree.dir(&name.0).is_ok(),
+            StreamStep::Data { .. } | StreamStep::Hole { .. } | StreamStep::Allocate => true,
             // A slice of the scrub describes the files right after this round.
-            Step::Trailer(trailer) => trailer.slice.is_none(),
+            StreamStep::Trailer(trailer) => trailer.slice.is_none(),
             _ => false,
         };
         growth.record(&step, tree);
