@@ -10,7 +10,6 @@
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
-use crate::feature::Feature;
 use crate::id::{CellId, Incarnation, NetworkId, NodeId, ServiceId};
 use crate::record::{Key, Kind};
 use crate::wire;
@@ -72,25 +71,6 @@ impl FactKey {
             | Self::Wireguard
             | Self::Subnets
             | Self::Paths => None,
-        }
-    }
-
-    /// Returns the first protocol version that supports this key. Older nodes cannot decode a message that contains it.
-    pub fn since_protocol(&self) -> u16 {
-        match self {
-            Self::Profile
-            | Self::Health
-            | Self::Edges
-            | Self::Claims { .. }
-            | Self::History { .. } => 1,
-            Self::Blocks { .. } | Self::Endpoints { .. } => 3,
-            Self::Wireguard => 4,
-            Self::Paths => Feature::Relays.since(),
-            Self::Addresses => Feature::FloatingAddresses.since(),
-            Self::Containers { .. } => Feature::StandaloneContainers.since(),
-            Self::Pods { .. } => Feature::Pods.since(),
-            Self::Subnets => Feature::HostSubnets.since(),
-            Self::Primaries { .. } => Feature::PrimaryChecks.since(),
         }
     }
 }

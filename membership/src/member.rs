@@ -36,7 +36,7 @@ pub struct Profile {
     pub runtime: String,
     pub engine_version: String,
     pub shoal_version: String,
-    /// The highest versions that this node supports. The cluster uses the lowest among its members.
+    /// The highest versions that this node supports.
     pub protocol_version: u16,
     pub placement_version: u16,
     pub started: Wall,

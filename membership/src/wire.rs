@@ -9,13 +9,14 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The peer protocol version, exchanged in every handshake. The cluster uses the lowest version among its members.
-///
-/// It rises at most once per release. The released versions are 4, 8, 16 and 17.
+/// The peer protocol version, exchanged in every handshake. It rises at most once per release.
 pub const PROTOCOL_VERSION: u16 = 23;
 
-/// The oldest peer protocol version that this build accepts in a handshake.
-pub const MIN_PROTOCOL_VERSION: u16 = 4;
+/// The oldest peer protocol version that this build accepts in a handshake: that of [`PREVIOUS_RELEASE`].
+pub const MIN_PROTOCOL_VERSION: u16 = 22;
+
+/// The oldest release from which a rolling upgrade works.
+pub const PREVIOUS_RELEASE: &str = "0.7.0";
 
 /// Maximum encoded size of any value, in bytes. [`Versioned::LIMIT`] can only lower it.
 pub const MAX_ENCODED_BYTES: usize = 4 * 1024 * 1024;

@@ -67,8 +67,6 @@ pub enum Support {
     Full,
     /// One end is a restricted host. It learns its address, but takes no part in relaying.
     Restricted,
-    /// The peer lacks [`Feature::Relays`](crate::feature::Feature::Relays), and understands no signal.
-    Legacy,
 }
 
 /// An admitted connection.
@@ -128,9 +126,6 @@ impl Router {
         (state.unanswered_since, state.is_stalled) = (None, false);
         state.search = Search::after_connecting(now);
         let Some(source) = link.source else { return };
-        if link.support == Support::Legacy {
-            return;
-        }
         if state.reflexive.is_some() {
             self.send(peer, Signal::AddressRequest);
         }
@@ -247,8 +242,6 @@ impl Router {
     pub fn port_check_address(&self, peer: NodeId, advertised: SocketAddr) -> Option<SocketAddr> {
         let last = self.peers.get(&peer).and_then(|state| Some((state, state.link?)));
         let addr = match last {
-            // An older member cannot confirm a second address, so it is assumed to have one.
-            Some((_, link)) if link.support == Support::Legacy => advertised,
             Some((state, _)) if state.is_translated() => return None,
             Some((_, Link { source: Some(source), .. })) => source,
             _ if self.public_address().is_some() => return None,

@@ -1,4 +1,4 @@
-//! The router's rules for clones, restricted and older members, port checks and large clusters.
+//! The router's rules for clones, restricted hosts, port checks and large clusters.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -71,15 +71,13 @@ fn a_search_starts_outside_the_nat_and_reaches_every_candidate() {
 }
 
 #[test]
-fn restricted_and_older_members_take_no_part_in_relaying() {
-    for support in [Support::Restricted, Support::Legacy] {
-        let mut router = router_with(1);
-        router.connected(NOW, NodeId(2), Link { support, ..direct(2) });
-        router.receive(NOW, NodeId(1), Signal::Forward { to: NodeId(2), step: SignalStep::Probe });
-        router.receive(NOW, NodeId(2), Signal::Forward { to: NodeId(1), step: SignalStep::Probe });
-        router.receive(NOW, NodeId(2), selection(PROCESS, addr(200)));
-        assert_eq!(search(&mut router, NOW), [NodeId(1)]);
-    }
+fn restricted_hosts_take_no_part_in_relaying() {
+    let mut router = router_with(1);
+    router.connected(NOW, NodeId(2), Link { support: Support::Restricted, ..direct(2) });
+    router.receive(NOW, NodeId(1), Signal::Forward { to: NodeId(2), step: SignalStep::Probe });
+    router.receive(NOW, NodeId(2), Signal::Forward { to: NodeId(1), step: SignalStep::Probe });
+    router.receive(NOW, NodeId(2), selection(PROCESS, addr(200)));
+    assert_eq!(search(&mut router, NOW), [NodeId(1)]);
 }
 
 #[test]

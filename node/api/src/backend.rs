@@ -132,7 +132,7 @@ pub trait Backend: Send + Sync + 'static {
         options: LogOptions,
     ) -> Result<LogStream, LogsUnavailable>;
 
-    /// Streams the requests for a service that a node's ingress has logged. A peer must have `Feature::RequestLogs`.
+    /// Streams the requests for a service that a node's ingress has logged.
     ///
     /// # Errors
     /// As for [`Backend::logs`].

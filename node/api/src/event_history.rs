@@ -18,7 +18,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use membership::feature::Feature;
 use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 use shoal_handle::peer_request::PeerRequest;
@@ -54,7 +53,6 @@ static POLICY: Policy = Policy {
         serde_json::to_string(&Event { level: Level::Warning, observer: node.to_owned(), ..event })
             .unwrap_or_default()
     }),
-    feature: Feature::History,
     request: |lines, _| PeerRequest::Events { lines },
 };
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use gossip::CallWriter;
 use gossip::calls::MAX_REQUEST_BYTES;
-use membership::feature::Feature;
 use membership::id::{NodeId, TaskId};
 use membership::member::MemberState;
 use membership::wire;
@@ -153,9 +152,7 @@ async fn copy_and_prune(local: &LocalNode, mut failed: mpsc::Receiver<TaskId>) {
 async fn copy_tail(local: &LocalNode, task: TaskId) -> bool {
     let mut members = local.core.members().await;
     members.retain(|member| {
-        let is_able =
-            member.profile.as_ref().is_none_or(|profile| profile.supports(Feature::History));
-        is_able && !member.is_me && member.pool.is_none() && member.state != MemberState::Left
+        !member.is_me && member.pool.is_none() && member.state != MemberState::Left
     });
     if members.is_empty() {
         return true;

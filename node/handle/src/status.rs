@@ -37,8 +37,6 @@ impl Versioned for HostReport {
 }
 
 impl HostReport {
-    pub const SINCE_PROTOCOL: u16 = 16;
-
     /// Stands in for the report of a host that is up but did not send one, so that it does not pass for healthy.
     pub fn missing() -> Self {
         let text = "no response to the status request, so problems with disks, images and containers there are not listed";

@@ -95,8 +95,8 @@ async fn forward_outbound(
         }
         let Some(unsplit) = buffer.get(VIRTIO_BYTES..length) else { continue };
         let host = address_in(unsplit, DESTINATION).and_then(|to| hosts.get(&to));
-        let Some(&(host, accepts_compact)) = host else { continue };
-        let is_compact = accepts_compact && address_in(unsplit, SOURCE) == Some(here);
+        let Some(&host) = host else { continue };
+        let is_compact = address_in(unsplit, SOURCE) == Some(here);
         let Some(segments) = Segments::parse(&buffer[..length], &mut memory) else { continue };
         for mut packet in segments {
             if is_compact {
@@ -139,13 +139,13 @@ async fn forward_inbound(
     Ok(())
 }
 
-/// Maps the tunnel addresses of the peers with encrypted traffic to their node IDs and whether they accept compact packets.
-fn hosts(config: &DesiredNetworkConfig) -> BTreeMap<Ipv6Addr, (NodeId, bool)> {
+/// Maps the tunnel addresses of the peers with encrypted traffic to their node IDs.
+fn hosts(config: &DesiredNetworkConfig) -> BTreeMap<Ipv6Addr, NodeId> {
     config
         .networks
         .values()
         .flat_map(|network| network.peers.iter().filter(|(_, peer)| network.encrypts_to(peer)))
-        .map(|(id, peer)| (encryption::address(*id), (*id, peer.compact_packets)))
+        .map(|(id, _)| (encryption::address(*id), *id))
         .collect()
 }
 

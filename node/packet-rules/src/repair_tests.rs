@@ -31,7 +31,6 @@ fn network(second: u8, peers: &[u8]) -> Network {
             address: IpAddr::from([192, 168, 2, *n]),
             gateway: None,
             wireguard: None,
-            compact_packets: true,
             needs_quic: false,
         };
         (NodeId(u128::from(*n) << 48), peer)

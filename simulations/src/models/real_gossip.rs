@@ -19,7 +19,6 @@ use gossip::facts::{FactGossip, FactGossipConfig};
 use gossip::{GossipEvent, Unsigned};
 use membership::fact::SignedFact;
 use membership::id::{CellId, Incarnation, NodeId};
-use membership::wire::PROTOCOL_VERSION;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -201,7 +200,7 @@ impl GossipLayer for Chitchat {
         if let Some((side, id)) = self.sides.get_mut(&host).zip(id) {
             let _guard = self.runtime.enter();
             side.peers.insert(peer, id);
-            side.facts.connected(id, addr_of(peer), PROTOCOL_VERSION);
+            side.facts.connected(id, addr_of(peer));
         }
     }
 

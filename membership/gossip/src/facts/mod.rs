@@ -210,9 +210,9 @@ impl FactGossip {
         self.shared.guard.throttle(|throttle, _| throttle.request_exchange(addr));
     }
 
-    /// Records a connection to `peer`, whose highest protocol version is `protocol`, and compares state with it.
-    pub fn connected(&self, peer: NodeId, addr: SocketAddr, protocol: u16) {
-        self.shared.guard.throttle(|throttle, now| throttle.connect(now, peer, addr, protocol));
+    /// Records a connection to `peer`, and compares state with it.
+    pub fn connected(&self, peer: NodeId, addr: SocketAddr) {
+        self.shared.guard.throttle(|throttle, now| throttle.connect(now, peer, addr));
     }
 
     /// Records that the last connection to `peer` has closed.

@@ -4,8 +4,7 @@
 //! and the receiver starts an exchange only if its own summary differs.
 //!
 //! A summary travels as a chitchat SYN with an empty digest, so that every chitchat transport can carry it. The cluster
-//! id holds [`TAG`] and then 16 hexadecimal digits, or no digits to ask for an exchange in any case. It is sent only to
-//! peers with [`Feature::GossipSummaries`](membership::feature::Feature::GossipSummaries).
+//! id holds [`TAG`] and then 16 hexadecimal digits, or no digits to ask for an exchange in any case.
 
 use chitchat::ChitchatMessage;
 use membership::id::{Incarnation, NodeId};

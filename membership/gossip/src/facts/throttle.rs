@@ -2,14 +2,12 @@
 //!
 //! chitchat's own tick computes several digests, which is wasted between rounds, and repeats all ticks that were missed
 //! in a stall. It therefore ticks rarely, and [`Throttle`] drops the digests of those ticks. For a round, the throttle
-//! chooses the peers, orders a digest for each and replaces it with a summary. Peers that are unconnected or too old for
-//! summaries get the digest.
+//! chooses the peers, orders a digest for each and replaces it with a summary. Unconnected peers get the digest.
 //!
 //! **Heartbeats** travel only in digests, and chitchat forgets a node whose heartbeat stops advancing. A node therefore
-//! relies on summaries only while its group is *settled*: its digest lists exactly the connected peers, and all of them
-//! understand summaries. It then advances their heartbeats itself in each round. Otherwise it asks for an exchange in
-//! each round, so that chitchat can expire departed nodes and older peers get the heartbeats that they need. A node's
-//! own heartbeat must keep up with its peers' copies, so it advances by one per base interval.
+//! relies on summaries only while its group is *settled*: its digest lists exactly the connected peers. It then advances
+//! their heartbeats itself in each round. Otherwise it asks for an exchange in each round, so that chitchat can expire
+//! departed nodes. A node's own heartbeat must keep up with its peers' copies, so it advances by one per base interval.
 //!
 //! A group stays unsettled for about five minutes after a failure or a restart. In a settled group, an idle node asks
 //! for one exchange every ten minutes.
@@ -19,7 +17,6 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
-use membership::feature::Feature;
 use membership::id::NodeId;
 use rand::RngExt;
 use rand::seq::IteratorRandom;
@@ -49,8 +46,8 @@ pub(crate) struct Throttle {
     me: NodeId,
     base: Duration,
     pacer: Pacer<SocketAddr>,
-    /// The connected peers: their addresses, and whether they understand summaries.
-    connected: BTreeMap<NodeId, (SocketAddr, bool)>,
+    /// The connected peers and their addresses.
+    connected: BTreeMap<NodeId, SocketAddr>,
     /// The summaries that are due.
     summaries: Vec<(SocketAddr, Purpose)>,
     /// The digests that chitchat was told to send, oldest first.
@@ -98,26 +95,23 @@ impl Throttle {
         self.pacer.note_update(now);
     }
 
-    pub(crate) fn connect(&mut self, now: Duration, peer: NodeId, addr: SocketAddr, protocol: u16) {
-        let summaries = protocol >= Feature::GossipSummaries.since();
-        self.connected.insert(peer, (addr, summaries));
-        if !summaries {
-            self.request_exchange(addr);
-        } else if self.pacer.allow_initial_summary(now) {
+    pub(crate) fn connect(&mut self, now: Duration, peer: NodeId, addr: SocketAddr) {
+        self.connected.insert(peer, addr);
+        if self.pacer.allow_initial_summary(now) {
             self.summaries.retain(|(other, _)| *other != addr);
             self.summaries.push((addr, Purpose::InitialSummary));
         }
     }
 
     pub(crate) fn disconnect(&mut self, peer: NodeId) {
-        if let Some((addr, _)) = self.connected.remove(&peer) {
+        if let Some(addr) = self.connected.remove(&peer) {
             self.summaries.retain(|(other, _)| *other != addr);
         }
     }
 
     /// Returns the connected peers and their addresses.
     pub(crate) fn connected(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        self.connected.iter().map(|(peer, (addr, _))| (*peer, *addr))
+        self.connected.iter().map(|(peer, addr)| (*peer, *addr))
     }
 
     pub(crate) fn request_exchange(&mut self, addr: SocketAddr) {
@@ -243,7 +237,7 @@ impl Throttle {
         if purpose == Purpose::Exchange {
             return self.pacer.confirm_exchange(to, ours).then_some(syn);
         }
-        if !self.connected.values().any(|peer| *peer == (to, true)) {
+        if !self.connected.values().any(|addr| *addr == to) {
             return Some(syn);
         }
         let settled = self.is_settled(entries);
@@ -259,7 +253,6 @@ impl Throttle {
         listed.retain(|node| *node != self.me);
         listed.sort_unstable();
         listed.iter().eq(self.connected.keys())
-            && self.connected.values().all(|(_, summaries)| *summaries)
     }
 }
 
@@ -285,7 +278,7 @@ mod tests {
     fn connected_to(peers: u16) -> Throttle {
         let mut throttle = Throttle::new(NodeId(0), BASE);
         for port in 1..=peers {
-            throttle.connected.insert(NodeId(port.into()), (addr(port), true));
+            throttle.connected.insert(NodeId(port.into()), addr(port));
         }
         throttle
     }

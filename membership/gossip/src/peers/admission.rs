@@ -81,7 +81,6 @@ pub(crate) async fn run_dialler(
         nonce: ours.nonce,
         advertised: reachable_addr(theirs.addr, &quic),
         dialled: true,
-        protocol: theirs.versions.1,
     };
     if admit(net, quic, &info, last_seen) == HelloVerdict::Superseded {
         return Err(DialError::Superseded { addr });
@@ -210,7 +209,6 @@ pub(crate) async fn run_acceptor(
             nonce: theirs.nonce,
             advertised: reachable_addr(theirs.addr, &quic),
             dialled: false,
-            protocol: theirs.versions.1,
         };
         // Admit before responding, so that we can send to the dialler as soon as it reads the verdict.
         ours.verdict = admit(net, quic.clone(), &info, theirs.last_seen);
@@ -289,7 +287,7 @@ fn admit(
             && peers.pools.gossips_with(info.peer)
             && let Some(facts) = net.facts.get()
         {
-            facts.connected(info.peer, Alias::of(info.peer).addr(), info.protocol);
+            facts.connected(info.peer, Alias::of(info.peer).addr());
         }
         admission
     };

@@ -13,7 +13,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use membership::feature::Feature;
 use membership::id::{Incarnation, NodeId};
 use membership::paths::Process;
 use membership::paths::redial::Endpoints;
@@ -60,11 +59,7 @@ pub(crate) struct Connection {
     pub(crate) advertised: SocketAddr,
     /// Whether this node opened the connection.
     pub(crate) dialled: bool,
-    /// The peer's highest protocol version.
-    pub(crate) protocol: u16,
     pub(crate) since: Instant,
-    /// Whether [`crate::peers::keep_alive`] watches the connection. With an older peer, QUIC does.
-    pub(crate) swept: bool,
     pub(crate) activity: Mutex<Activity>,
     silent: AtomicBool,
     /// The peer's source address when the connection was established.
@@ -89,8 +84,6 @@ pub(crate) struct ConnectionInfo {
     pub(crate) nonce: u64,
     pub(crate) advertised: SocketAddr,
     pub(crate) dialled: bool,
-    /// The peer's highest protocol version.
-    pub(crate) protocol: u16,
 }
 
 impl Connection {
@@ -108,9 +101,7 @@ impl Connection {
             nonce: info.nonce,
             advertised: info.advertised,
             dialled: info.dialled,
-            protocol: info.protocol,
             since: Instant::now(),
-            swept: info.protocol >= Feature::KeepAliveFrames.since(),
             activity: Mutex::default(),
             silent: AtomicBool::new(false),
             counters,

@@ -40,8 +40,8 @@ pub(crate) struct Hello {
     pub(crate) last_seen: u64,
     /// The sender's advertised address.
     pub(crate) addr: SocketAddr,
-    /// Proof that the sender knows the current [rotation secret](crate::trust::rotation), if there is one. Since
-    /// protocol 8. Since protocol 16, proofs of earlier secrets follow.
+    /// Proof that the sender knows the current [rotation secret](crate::trust::rotation), if there is one. Proofs of
+    /// earlier secrets follow.
     pub(crate) proofs: Vec<[u8; PROOF_BYTES]>,
 }
 

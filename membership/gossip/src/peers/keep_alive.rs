@@ -6,12 +6,11 @@
 //! has been quiet for [`keep_alive_interval`], and closes one that leaves packets unanswered for [`silence_timeout`].
 //! It counts sweeps instead of time, so a node does not blame its peers for its own stall.
 //!
-//! Tunnels, sessions and older members rely on QUIC keep-alives from the accepting side, which must choose its settings
-//! before it learns the protocol. A dialler that sweeps its connections says so with [`MARKER`].
+//! Tunnels and sessions rely on QUIC keep-alives from the accepting side, which must choose its settings before it
+//! learns the protocol. A dialler that sweeps its connections says so with [`MARKER`].
 //!
 //! The timeout is the failure detector's grace period (20 s on `lan`), so a shorter stall causes no handshakes.
-//! Keep-alives are 4 s apart, or further if a node would otherwise send more than 16 a second. Connections to members
-//! older than protocol 16 have a fixed interval of 4 s and a timeout of 10 s.
+//! Keep-alives are 4 s apart, or further if a node would otherwise send more than 16 a second.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -109,7 +108,7 @@ pub(crate) async fn run(net: Arc<Net>) {
             // QUIC does not announce that a peer has migrated to another address.
             locked(&net.routing).refresh(&net, connection.peer);
         }
-        for connection in connections.iter().filter(|connection| connection.swept) {
+        for connection in &connections {
             let stats = connection.quic.stats();
             let received = received_frames(&stats);
             let sent = stats.udp_tx.datagrams;

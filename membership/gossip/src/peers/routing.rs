@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::paths::{Action, Link, Router, Signal, Support, TICK};
 use membership::time::{self, Millis};
@@ -152,7 +151,7 @@ impl Routing {
         let Some(reported) = self.reported.get_mut(&peer) else { return };
         let is_busy = self.router.is_stalled(peer) || net.tunnels.is_in_use(peer);
         let interval = if is_busy { BUSY_KEEP_ALIVE } else { MAPPING_KEEP_ALIVE };
-        if reported.connection.swept && now >= reported.active_at + interval {
+        if now >= reported.active_at + interval {
             reported.active_at = now;
             send_keep_alive(&reported.connection.quic);
         }
@@ -246,9 +245,7 @@ impl Routing {
 }
 
 fn support_of(net: &Net, connection: &Connection) -> Support {
-    if connection.protocol < Feature::Relays.since() {
-        Support::Legacy
-    } else if locked(&net.peers).pools.gossips_with(connection.peer) {
+    if locked(&net.peers).pools.gossips_with(connection.peer) {
         Support::Full
     } else {
         Support::Restricted

@@ -9,7 +9,7 @@
 //!
 //! ```text
 //! host:    protocol magic (16), ticket id (16), public key (32), proof (32)
-//! member:  public key (32), encrypted token and rotation secret (80), or for older hosts the token alone (48)
+//! member:  public key (32), encrypted token and rotation secret (80)
 //! ```
 //!
 //! A [rotated token](crate::trust::rotation) is a reusable ticket that every member accepts.
@@ -43,9 +43,10 @@ use crate::trust::token::{
     SECRET_BYTES, Token, TokenError, decode_secret, encode_secret, trim_token,
 };
 
-/// The magic bytes that start an exchange: the legacy version, then the current one.
-const MAGIC_V1: &[u8; 16] = b"shoal ticket 1\r\n";
-const MAGIC_V2: &[u8; 16] = b"shoal ticket 2\r\n";
+/// The magic bytes that start an exchange.
+const MAGIC: &[u8; 16] = b"shoal ticket 2\r\n";
+/// The salt of all keys that are derived from a ticket.
+const SALT: &[u8] = b"shoal ticket 1\r\n";
 /// The lifetime of a ticket.
 pub const TICKET_TTL: Duration = Duration::from_secs(15 * 60);
 /// Maximum outstanding tickets. Issuing another evicts the oldest.
@@ -159,17 +160,15 @@ impl Ticket {
     /// # Errors
     /// [`TicketError`]. The ticket remains valid unless the member has responded.
     pub async fn exchange(&self, member: &str) -> Result<JoinSecrets, TicketError> {
-        match self.present(member, MAGIC_V2).await {
-            // An older member closes the connection without consuming the ticket, so retry with the legacy magic.
-            Err(TicketError::Refused { .. }) if self.prefix == PREFIX => {
-                self.present(member, MAGIC_V1).await
+        match self.present(member).await {
+            Err(TicketError::Refused { member }) if self.prefix != PREFIX => {
+                Err(TicketError::TokenRotated { member })
             }
-            Err(TicketError::Refused { member }) => Err(TicketError::TokenRotated { member }),
             other => other,
         }
     }
 
-    async fn present(&self, member: &str, magic: &[u8; 16]) -> Result<JoinSecrets, TicketError> {
+    async fn present(&self, member: &str) -> Result<JoinSecrets, TicketError> {
         let unreachable = |source| TicketError::Unreachable { member: member.to_owned(), source };
         let timed_out = |_| unreachable(io::Error::from(io::ErrorKind::TimedOut));
         let refused = || TicketError::Refused { member: member.to_owned() };
@@ -179,12 +178,11 @@ impl Ticket {
         let own = EphemeralPrivateKey::generate(&X25519, &random);
         let own = own.map_err(|_| TicketError::Randomness)?;
         let public = own.compute_public_key().map_err(|_| TicketError::Randomness)?;
-        let mut transcript = [&magic[..], &self.id(), public.as_ref()].concat();
+        let mut transcript = [&MAGIC[..], &self.id(), public.as_ref()].concat();
         let proof = self.proof(&transcript);
         transcript.extend_from_slice(proof.as_ref());
         stream.write_all(&transcript).await.map_err(unreachable)?;
-        let secrets = if magic == MAGIC_V2 { 2 } else { 1 };
-        let mut response = vec![0; KEY_BYTES + secrets * SECRET_BYTES + TAG_BYTES];
+        let mut response = vec![0; KEY_BYTES + 2 * SECRET_BYTES + TAG_BYTES];
         // A member rejects a ticket by closing the connection without a response.
         let read = timeout(IO_TIMEOUT, stream.read_exact(&mut response)).await;
         read.map_err(timed_out)?.map_err(|_| refused())?;
@@ -215,7 +213,7 @@ impl FromStr for Ticket {
 
 fn derive(secret: &[u8], info: &[&[u8]]) -> [u8; KEY_BYTES] {
     let mut out = [0; KEY_BYTES];
-    let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, MAGIC_V1).extract(secret);
+    let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(secret);
     // Both calls fail only for outputs above 255 hash lengths; this one is one hash long.
     if let Ok(material) = secret.expand(info, hkdf::HKDF_SHA256) {
         let _ = material.fill(&mut out);
@@ -319,24 +317,16 @@ impl Tickets {
 
     async fn respond(&self, mut stream: TcpStream, token: &Token) -> Option<()> {
         let mut request = [0; REQUEST_BYTES];
-        stream.read_exact(&mut request[..MAGIC_V1.len()]).await.ok()?;
+        stream.read_exact(&mut request[..MAGIC.len()]).await.ok()?;
         if request.starts_with(pool::MAGIC) {
             return self.respond_to_enrolment(stream, token).await;
         }
-        stream.read_exact(&mut request[MAGIC_V1.len()..]).await.ok()?;
+        stream.read_exact(&mut request[MAGIC.len()..]).await.ok()?;
         let (transcript, proof) = request.split_at(REQUEST_BYTES - KEY_BYTES);
-        let (magic, rest) = transcript.split_at(MAGIC_V1.len());
+        let (magic, rest) = transcript.split_at(MAGIC.len());
         let (id, theirs) = rest.split_at(16);
         let rotation = locked(&self.rotation).clone();
-        if magic == MAGIC_V1 && rotation.is_some() {
-            let host = stream.peer_addr().ok().map(|addr| addr.ip());
-            tracing::warn!(
-                ?host,
-                "a host running an older version cannot join because the token has been rotated: upgrade shoal on that host"
-            );
-            return None;
-        }
-        if magic != MAGIC_V1 && magic != MAGIC_V2 {
+        if magic != MAGIC {
             return None;
         }
         let ticket = self.redeem(id, transcript, proof)?;
@@ -345,9 +335,7 @@ impl Tickets {
         let transcript = [&request[..], public.as_ref()].concat();
         let theirs = UnparsedPublicKey::new(&X25519, theirs);
         let mut ciphertext = token.secret().to_vec();
-        if magic == MAGIC_V2 {
-            ciphertext.extend(rotation.map_or([0; SECRET_BYTES], |rotation| *rotation.bytes()));
-        }
+        ciphertext.extend(rotation.map_or([0; SECRET_BYTES], |rotation| *rotation.bytes()));
         agree_ephemeral(own, &theirs, |shared| {
             let key = ticket.encryption_key(shared, &transcript)?;
             key.seal_in_place_append_tag(nonce(), Aad::from(&transcript), &mut ciphertext).ok()
@@ -410,17 +398,6 @@ mod tests {
             open.until = since_boot();
         }
         assert!(matches!(ticket.exchange(&addr).await, Err(TicketError::Refused { .. })));
-    }
-
-    #[tokio::test]
-    async fn legacy_exchange_works_until_token_is_rotated() {
-        let (tickets, token, addr) = member().await;
-        let ticket = tickets.issue(None).unwrap();
-        assert!(ticket.present(&addr, MAGIC_V1).await.unwrap() == (token, None));
-        tickets.set_rotation(Some(RotationSecret::generate().unwrap()));
-        let ticket = tickets.issue(None).unwrap();
-        assert!(matches!(ticket.present(&addr, MAGIC_V1).await, Err(TicketError::Refused { .. })));
-        assert!(ticket.exchange(&addr).await.is_ok(), "the ticket was not consumed");
     }
 
     #[tokio::test]

@@ -13,7 +13,6 @@ use gossip::facts::{FactGossip, FactGossipConfig, GRACE};
 use gossip::{GossipEvent, KeySigner, NetworkProfile, NodeKey, Signer, Unsigned};
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, ClusterId, Incarnation, NodeId};
-use membership::wire::PROTOCOL_VERSION;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
@@ -178,12 +177,12 @@ impl Hub {
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Starts a full mesh of nodes with these protocol versions, and lets it settle.
-async fn mesh(net: &Hub, protocols: &[u16]) -> Vec<Sim> {
-    let all: Vec<Sim> = (1..=protocols.len()).map(|n| unsigned(n as u16, net)).collect();
-    for (sim, own) in all.iter().zip(protocols) {
-        for (peer, theirs) in all.iter().zip(protocols).filter(|(peer, _)| peer.node != sim.node) {
-            sim.facts.connected(peer.node, peer.addr, *own.min(theirs));
+/// Starts a full mesh of nodes, and lets it settle.
+async fn mesh(net: &Hub, nodes: u16) -> Vec<Sim> {
+    let all: Vec<Sim> = (1..=nodes).map(|n| unsigned(n, net)).collect();
+    for sim in &all {
+        for peer in all.iter().filter(|peer| peer.node != sim.node) {
+            sim.facts.connected(peer.node, peer.addr);
         }
     }
     tokio::time::sleep(MINUTE).await;
@@ -193,7 +192,7 @@ async fn mesh(net: &Hub, protocols: &[u16]) -> Vec<Sim> {
 #[tokio::test(start_paused = true)]
 async fn idle_nodes_exchange_no_digests_and_forget_only_the_departed() {
     let net = Hub::default();
-    let mut all = mesh(&net, &[PROTOCOL_VERSION; 4]).await;
+    let mut all = mesh(&net, 4).await;
     assert_eq!(net.exchanges_in(MINUTE * 8).await, 0);
     assert!((1..=4).contains(&net.exchanges_in(MINUTE * 4).await), "the periodic exchange");
     assert!(all.iter().all(|sim| sim.facts.stats().members == 4));
@@ -209,19 +208,10 @@ async fn idle_nodes_exchange_no_digests_and_forget_only_the_departed() {
     assert_eq!(net.exchanges_in(MINUTE).await, 0);
 }
 
-/// The older member needs the heartbeats that newer members have of each other.
-#[tokio::test(start_paused = true)]
-async fn one_older_member_makes_all_members_exchange_digests() {
-    let net = Hub::default();
-    let _all = mesh(&net, &[PROTOCOL_VERSION, PROTOCOL_VERSION, 8]).await;
-    // Thirty rounds, in which each of three nodes has an exchange with both others.
-    assert!(net.exchanges_in(MINUTE).await >= 29 * 6);
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_member_that_is_reachable_only_through_others_is_not_forgotten() {
     let net = Hub::default();
-    let all = mesh(&net, &[PROTOCOL_VERSION; 3]).await;
+    let all = mesh(&net, 3).await;
     all[0].facts.disconnected(all[2].node);
     all[2].facts.disconnected(all[0].node);
     net.blocked.lock().unwrap().extend([(addr(1), addr(3)), (addr(3), addr(1))]);

@@ -13,7 +13,6 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use membership::feature::Feature;
 use shoal_handle::peer_request::PeerRequest;
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
@@ -43,7 +42,6 @@ static POLICY: Policy = Policy {
     },
     sync_interval: None,
     gap_line: None,
-    feature: Feature::Users,
     request: |lines, sync| PeerRequest::Audit { lines, sync },
 };
 

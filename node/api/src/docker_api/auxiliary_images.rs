@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use futures_util::future::join_all;
-use membership::feature::Feature;
-use membership::member::MemberState;
 use serde_json::Value;
 use shoal_core::images::registry_of;
 use shoal_model::io::answers::ServiceInfo;
@@ -36,17 +34,6 @@ pub(crate) async fn pin(
     };
     // Pinning must not replace the tasks in an update that would keep them.
     if current.is_some_and(|current| template_id(&current.spec) == template_id(spec)) {
-        return Vec::new();
-    }
-    // The next deploy through an older member would remove the digests, and replace the tasks.
-    let members = api.node.members().await;
-    if members.iter().any(|member| {
-        member.state != MemberState::Left
-            && member
-                .profile
-                .as_ref()
-                .is_some_and(|profile| !profile.supports(Feature::VolumeProtection))
-    }) {
         return Vec::new();
     }
     let mut unpinned = Vec::from_iter(lifecycle.image_labels());

@@ -11,7 +11,6 @@ use axum::extract::{Path, Request};
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use http_body_util::{BodyExt, Limited};
-use membership::feature::Feature;
 use membership::id::NodeId;
 use serde_json::{Value, json};
 use shoal_engine::http::send_over;
@@ -164,11 +163,6 @@ pub(crate) async fn forward(
     };
     if !host.state.holds_claims() {
         return Err(failed("which is down"));
-    }
-    if host.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::RemoteContainers)) {
-        return Err(failed(
-            "whose version of shoal accepts no forwarded requests: run this command there",
-        ));
     }
     let permit = api
         .open_stream(host.id, StreamKind::Session)

@@ -6,8 +6,6 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, Query};
 use axum::http::StatusCode;
-use membership::feature::Feature;
-use membership::member::MemberState;
 use serde::Deserialize;
 use shoal_backups::{Error, Identity, Listing, Location, Manifest, Repository, S3Update, Target};
 use shoal_core::backups::{BackupTarget, CLUSTER_SERIES};
@@ -23,9 +21,6 @@ use crate::backup_repository::{
 use crate::error::ApiError;
 use crate::state::{Api, read_typed};
 use crate::v1;
-
-/// The first protocol version with restic targets.
-const RESTIC_PROTOCOL: u16 = 20;
 
 type ChangeResult = Result<Json<v1::Warnings>, ApiError>;
 
@@ -172,40 +167,6 @@ async fn check_restore_finished(api: &Api) -> Result<(), ApiError> {
     )))
 }
 
-pub(super) async fn older_members(api: &Api, protocol: u16) -> Vec<String> {
-    let mut older = api.backend.members().await;
-    older.retain(|member| {
-        let profile = member.profile.as_ref();
-        !matches!(member.state, MemberState::Left)
-            && profile.is_some_and(|profile| profile.protocol_version < protocol)
-    });
-    older.into_iter().map(|member| member.name).collect()
-}
-
-/// An older member would fail each backup that is its turn, and could list the credentials of no target.
-async fn check_restic_is_known(api: &Api) -> Result<(), ApiError> {
-    let names = older_members(api, RESTIC_PROTOCOL).await;
-    if names.is_empty() {
-        return Ok(());
-    }
-    Err(ApiError::conflict(format!(
-        "a restic target needs protocol {RESTIC_PROTOCOL} on all members: upgrade {}. Nothing was changed",
-        names.join(", ")
-    )))
-}
-
-/// An older member applies the settings of a new target at once, and deletes the existing backups beyond them.
-async fn check_history_is_kept(api: &Api) -> Result<(), ApiError> {
-    let names = older_members(api, Feature::BackupRetention.since()).await;
-    if names.is_empty() {
-        return Ok(());
-    }
-    Err(ApiError::conflict(format!(
-        "the target already has backups, and members that run an older shoal would delete those beyond the new settings: upgrade {}. Nothing was changed",
-        names.join(", ")
-    )))
-}
-
 pub(crate) async fn add(
     api: Api,
     Query(options): Query<TakeoverOptions>,
@@ -215,9 +176,6 @@ pub(crate) async fn add(
     settings.check().map_err(ApiError::bad_request)?;
     api.log.iter().for_each(|log| log.set_subject(&settings.name));
     // A refused target must not leave a repository behind.
-    if repository.location.is_restic() {
-        check_restic_is_known(&api).await?;
-    }
     api.command(Command::BackupTarget(TargetChange::Validate(settings.clone()))).await?;
     let mode = if repository.location.is_append_only() { " (append-only)" } else { "" };
     let location = format!("{}{mode}", repository.location);
@@ -235,7 +193,6 @@ pub(crate) async fn add(
     })?;
     if !listing.backups.is_empty() {
         check_restore_finished(&api).await?;
-        check_history_is_kept(&api).await?;
     }
     if !options.force {
         check_no_other_writer(&api, &identity, &listing).await?;

@@ -11,7 +11,6 @@ use axum::extract::{Path, Request};
 use axum::http::Method;
 use axum::response::Response;
 use futures_util::future::join_all;
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use shoal_core::images::builder::{BuildCandidate, choose_builder};
@@ -84,10 +83,6 @@ pub(crate) async fn choose(
     Ok(Json(choice))
 }
 
-fn accepts_builds(member: &MemberInfo) -> bool {
-    member.profile.as_ref().is_some_and(|profile| profile.supports(Feature::RemoteBuilds))
-}
-
 fn runs_docker(member: &MemberInfo) -> bool {
     member.profile.as_ref().is_some_and(|profile| profile.runtime == "docker")
 }
@@ -98,7 +93,6 @@ fn find_named<'a>(members: &'a [MemberInfo], name: &str) -> Result<&'a MemberInf
         Ok(host) if !host.state.holds_claims() => "it is down".to_owned(),
         Ok(host) if host.pool.is_some() => "it is a restricted host".to_owned(),
         Ok(host) if !runs_docker(host) => "it has no Docker engine".to_owned(),
-        Ok(host) if !accepts_builds(host) => "it runs an older shoal".to_owned(),
         Ok(host) => return Ok(host),
     };
     Err(ApiError::bad_request(format!(
@@ -126,7 +120,6 @@ fn list_candidates(
         candidates.push(BuildCandidate {
             id: member.id,
             is_me: member.is_me,
-            accepts_builds: accepts_builds(member),
             is_available: has_engine
                 && member.state == MemberState::Alive
                 && member.availability == Availability::Active
@@ -205,9 +198,6 @@ pub(crate) async fn connect(
     request: Request,
 ) -> Result<Response, ApiError> {
     let host = api.member(&member).await?;
-    if !accepts_builds(&host) {
-        return Err(ApiError::unavailable(format!("{} runs an older shoal", host.name)));
-    }
     let session = api.backend.open_session(host.id).await.map_err(|error| {
         ApiError::unavailable(format!("the node has no connection to {}: {error}", host.name))
     })?;

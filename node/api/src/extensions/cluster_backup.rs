@@ -6,7 +6,6 @@ use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::Query;
 use axum::http::StatusCode;
-use membership::feature::Feature;
 use serde::Deserialize;
 use shoal_backups::state::{ClusterState, MAX_BYTES};
 use shoal_core::{hold_for_restore, read_restore_progress, read_saved_stack};
@@ -15,7 +14,6 @@ use shoal_model::io::restore::{RestorePlan, RestoreProgress, SavedStack};
 use shoal_system::clock::wall_now;
 
 use crate::error::ApiError;
-use crate::extensions::backup_targets::older_members;
 use crate::extensions::what_if::run_blocking;
 use crate::state::{Api, check_value_count};
 
@@ -80,14 +78,6 @@ pub(crate) async fn read_stack(
     body: Body,
 ) -> Result<Json<SavedStack>, ApiError> {
     let bytes = receive(body).await?;
-    // They would back up a stack that is half restored.
-    let older = older_members(&api, Feature::Bundles.since()).await;
-    if !older.is_empty() {
-        return Err(ApiError::conflict(format!(
-            "the restore of a stack is not supported by members that run an older shoal: upgrade {}, or use `shoal volume restore`. Nothing was changed",
-            older.join(", ")
-        )));
-    }
     let access = api.access();
     let [own, other] =
         [&stack, &name].map(|stack| access.namespaces.owner(stack).map(|owner| owner.name.clone()));

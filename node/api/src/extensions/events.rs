@@ -5,7 +5,6 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::RawQuery;
 use futures_util::{StreamExt, stream};
-use membership::feature::Feature;
 use membership::member::MemberState;
 use shoal_model::access::role::Role;
 use shoal_model::io::answers::MemberInfo;
@@ -78,9 +77,7 @@ async fn search(api: &Api, member: &MemberInfo, query: &EventQuery) -> Option<Ve
             .inspect_err(|error| tracing::warn!(%error, "cannot read the event history"))
             .ok();
     }
-    let has_history =
-        member.profile.as_ref().is_none_or(|profile| profile.supports(Feature::History));
-    if !has_history || !member.state.holds_claims() {
+    if !member.state.holds_claims() {
         return None;
     }
     let Some(pool) = member.pool.as_deref() else { return ask(api, member, query).await };

@@ -6,7 +6,6 @@ use axum::extract::{Path, Request};
 use axum::http::StatusCode;
 use axum::response::Response;
 use http_body_util::BodyExt;
-use membership::feature::Feature;
 use membership::id::NodeId;
 use serde_json::Value;
 use shoal_compose::data::{is_remote_device, is_system_path, pinned_host, written_mounts};
@@ -40,7 +39,7 @@ pub(crate) async fn create(
     api.claim(&origin.name)?;
     let (members, tasks) =
         tokio::join!(api.backend.members(), api.backend.tasks(TaskQuery::Service(origin.id)));
-    check_support(&api, &origin, &members)?;
+    check_support(&api, &origin)?;
     if request.entrypoint.is_some() && request.words().is_empty() {
         return Err(ApiError::bad_request("an empty entrypoint needs a command"));
     }
@@ -69,7 +68,7 @@ pub(crate) async fn create(
     Ok(Json(v1::StartedOneOff { name: draft.name }))
 }
 
-fn check_support(api: &Api, origin: &ServiceInfo, members: &[MemberInfo]) -> Result<(), ApiError> {
+fn check_support(api: &Api, origin: &ServiceInfo) -> Result<(), ApiError> {
     if !api.engine.exists() {
         return Err(ApiError::unsupported(
             "a one-off container",
@@ -82,17 +81,7 @@ fn check_support(api: &Api, origin: &ServiceInfo, members: &[MemberInfo]) -> Res
             "use `kubectl run` or `kubectl exec`",
         ));
     }
-    let is_old = |member: &&MemberInfo| {
-        member.state != membership::member::MemberState::Left
-            && member.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::OneOffs))
-    };
-    match members.iter().find(is_old) {
-        Some(member) => Err(ApiError::conflict(format!(
-            "{} runs an older shoal, which could run the command twice: upgrade it, or use `shoal exec`",
-            member.name
-        ))),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 /// The task whose data is meant: the running or else the latest one that had a container.

@@ -2,20 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::id::ServiceId;
 use shoal_core::query::deploy::ServicePreview;
 use shoal_core::what_if::{HostRoom, Snapshot};
 use shoal_model::io::command::CommandError;
 
-use crate::extensions::backup_targets::older_members;
 use crate::state::Api;
 use crate::v1;
 
 pub(super) struct Question {
     /// The drafts, and the stored services of their stack.
     services: BTreeSet<ServiceId>,
-    older_members: Vec<String>,
 }
 
 impl Question {
@@ -32,7 +29,7 @@ impl Question {
         let own = stored.iter().filter(|service| service.spec.fields().stack() == Some(stack));
         let drafted = drafts.iter().flatten().map(|draft| draft.id);
         let services = own.map(|service| service.id).chain(drafted).collect();
-        Some(Self { services, older_members: older_members(api, Feature::Bundles.since()).await })
+        Some(Self { services })
     }
 
     /// `after` has the drafts.
@@ -42,6 +39,6 @@ impl Question {
             v1::HostRoom { name, is_available, suitable, admitted, free, free_generic }
         };
         let hosts = after.room_for(&self.services).into_iter().map(convert).collect();
-        v1::StackRoom { hosts, older_members: self.older_members }
+        v1::StackRoom { hosts }
     }
 }

@@ -4,7 +4,6 @@
 //! serve the timeline of the live member that has been running longest, unless its version keeps no event history.
 
 use axum::Json;
-use membership::feature::Feature;
 use membership::member::MemberState;
 use serde_json::{Value, json};
 use shoal_model::io::answers::MemberInfo;
@@ -66,7 +65,7 @@ fn source(members: &[MemberInfo]) -> Option<&MemberInfo> {
         .filter(|member| matches!(member.state, MemberState::Alive | MemberState::Draining));
     let profiles = live.filter_map(|member| Some((member.profile.as_ref()?, member)));
     profiles
-        .filter(|(profile, member)| profile.supports(Feature::History) && member.pool.is_none())
+        .filter(|(_, member)| member.pool.is_none())
         .min_by_key(|(profile, member)| (profile.started, member.id))
         .map(|(_, member)| member)
 }

@@ -67,7 +67,6 @@ pub(super) fn segments(dir: &Path) -> io::Result<Vec<Segment>> {
 
 #[cfg(test)]
 mod tests {
-    use membership::feature::Feature;
     use shoal_handle::peer_request::PeerRequest;
 
     use super::super::files::tests::lines;
@@ -81,7 +80,6 @@ mod tests {
         account: |line| Some(line[..3].to_owned()),
         sync_interval: None,
         gap_line: None,
-        feature: Feature::Users,
         request: |lines, sync| PeerRequest::Audit { lines, sync },
     };
 

@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use membership::feature::Feature;
 use shoal_handle::peer_request::PeerRequest;
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
@@ -58,8 +57,6 @@ pub(crate) struct Policy {
     pub(crate) sync_interval: Option<Duration>,
     /// If set, lost lines are reported by this line as soon as it can be written, and then by no warning.
     pub(crate) gap_line: Option<fn(node: &str, lost: &str) -> String>,
-    /// The feature that a member needs to take copies.
-    pub(crate) feature: Feature,
     /// Builds the request that copies lines, optionally with an fsync.
     pub(crate) request: fn(Vec<String>, bool) -> PeerRequest,
 }

@@ -99,17 +99,10 @@ impl Replicator {
             self.backlog.clear();
             return None;
         }
-        // The version of a member that has not been heard from is unknown.
         let able = Vec::from_iter(members.into_iter().filter(|member| {
-            !member.is_me
-                && member.pool.is_none()
-                && member.state != MemberState::Left
-                && member
-                    .profile
-                    .as_ref()
-                    .is_none_or(|profile| profile.supports(self.policy.feature))
+            !member.is_me && member.pool.is_none() && member.state != MemberState::Left
         }));
-        // A journal that records its gaps does not wait for another member to be upgraded.
+        // A journal that records its gaps does not wait for another member.
         if able.is_empty()
             && (self.policy.gap_line.is_some()
                 || self.core.read(|node| node.quorum().1).await == Some(1))

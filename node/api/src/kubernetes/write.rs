@@ -2,9 +2,7 @@
 
 use axum::http::{Method, header};
 use axum::response::Response;
-use membership::feature::Feature;
 use membership::id::NetworkId;
-use membership::member::MemberState;
 use serde_json::{Value, json};
 use shoal_kubernetes::admit::{self, Admitted, Change, Validation};
 use shoal_kubernetes::json::Json;
@@ -81,18 +79,10 @@ async fn attempt(
     }
     let mut admitted =
         admit::admit_from(&client_name(call), target, change, current.as_ref(), validation)?;
-    let mut stays_inactive = false;
     if state.document(name).is_some_and(|document| document.info.document.is_inactive()) {
-        // A chart must remain upgradable while some members cannot give the object its effect.
-        stays_inactive = !admitted.has_new_spec && has_older_member(api).await;
-        admitted.is_changed |= !stays_inactive;
-        let result = if stays_inactive {
-            "it cannot be activated until all members are upgraded"
-        } else {
-            "this write activates it"
-        };
+        admitted.is_changed = true;
         admitted.warnings.push(format!(
-            "{}/{name}: an earlier version of shoal stored it without effect, and {result}",
+            "{}/{name}: an earlier version of shoal stored it without effect, and this write activates it",
             resource.kind.to_lowercase()
         ));
     }
@@ -100,13 +90,7 @@ async fn attempt(
     admitted.warnings.extend(rbac::confinement_warnings(&admitted.stored.object, namespaces));
     let mut is_stored = false;
     if admitted.is_changed {
-        let command = if stays_inactive {
-            let put = store::put(api, target, state.document(name), &admitted.stored, None)?;
-            Some(commands::change_document(put, call.is_dry_run()))
-        } else {
-            command(call, &state, &mut admitted).await?
-        };
-        if let Some(command) = command {
+        if let Some(command) = command(call, &state, &mut admitted).await? {
             let warnings = store::execute(api, target, command).await?;
             if admitted.has_new_spec {
                 admitted.warnings.extend(warnings);
@@ -150,15 +134,6 @@ async fn store_root_ca(api: &Api, target: &Target) -> Result<(), ApiFailure> {
         store::execute(api, target, commands::change_document(put, false)).await?;
     }
     Ok(())
-}
-
-/// Whether a member predates the protocol in which policies, bindings and budgets took effect.
-async fn has_older_member(api: &Api) -> bool {
-    let members = api.node.members().await;
-    let current = members.iter().filter(|member| member.state != MemberState::Left);
-    current
-        .filter_map(|member| member.profile.as_ref())
-        .any(|profile| !profile.supports(Feature::NetworkPolicies))
 }
 
 async fn check_new(

@@ -97,12 +97,7 @@ impl NodeView {
     pub(crate) async fn host_reports(&self) -> Vec<(String, HostReport)> {
         let queries = self.live_members().await.into_iter().map(async |member| {
             // A restricted host may not call its peers.
-            let is_expected = !member.is_me
-                && self.pool().is_none()
-                && member
-                    .profile
-                    .as_ref()
-                    .is_some_and(|profile| profile.protocol_version >= HostReport::SINCE_PROTOCOL);
+            let is_expected = !member.is_me && self.pool().is_none() && member.profile.is_some();
             let report = self.backend.host_report(member.id).await;
             let mut report = report.or_else(|| is_expected.then(HostReport::missing))?;
             if !self.scope.shows_texts() {

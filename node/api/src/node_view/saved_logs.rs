@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, stream};
-use membership::feature::Feature;
 use membership::id::{NodeId, TaskId};
 use membership::member::MemberState;
 use shoal_model::io::answers::MemberInfo;
@@ -39,12 +38,6 @@ impl NodeView {
             member.state != MemberState::Left
                 && (member.pool.is_none() || member.pool.as_deref() == pool)
         });
-        let is_older = |member: &mut MemberInfo| {
-            member.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::History))
-        };
-        for member in members.extract_if(.., is_older) {
-            catalog.gaps.push(format!("{} runs an older shoal", member.name));
-        }
         let ask = |member: MemberInfo| async move {
             let is_up = member.is_me || member.state.holds_claims();
             (if is_up { self.backend.ended_tasks(member.id, service).await } else { None }, member)

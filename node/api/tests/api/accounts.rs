@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::harness::{ALPHA, BETA, Cluster};
+use crate::harness::{ALPHA, Cluster};
 use crate::server::{Client, Server, TIMEOUT};
 
 const SHOP: &str = "/api/v1/namespaces/shop";
@@ -188,13 +188,6 @@ async fn a_pod_gets_changed_files_after_its_account_is_deleted() {
     let before = server.cluster().runtime.refreshes;
     server.post(&format!("{SHOP}/configmaps"), &named("a")).await.expect(201);
     assert!(server.cluster().runtime.refreshes > before);
-}
-
-#[tokio::test]
-async fn a_binding_is_accepted_with_a_warning_while_a_member_is_older() {
-    let server = Server::new(Cluster::with_older(BETA), None).await;
-    let bound = server.post(CLUSTER_BINDINGS, &binding("view")).await.expect(201);
-    assert!(bound.head.contains("pods on beta get no token"), "{}", bound.head);
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{ALPHA, Cluster, GAMMA};
+use crate::harness::ALPHA;
 use crate::server::Server;
 use crate::users::with_teams;
 use crate::volumes::add_volume;
@@ -38,15 +38,6 @@ async fn an_admin_who_builds_locally_learns_which_hosts_have_an_earlier_build() 
     let choice = server.post(BUILDER, &request).await.expect(200).json();
     assert_eq!((&choice["host"], &choice["may_tag"]), (&Value::Null, &json!(true)));
     assert_eq!(choice["tagged"][0]["name"], "gamma");
-}
-
-#[tokio::test]
-async fn the_node_builds_while_a_member_is_older() {
-    let server = Server::new(Cluster::with_older(GAMMA), None).await;
-    assert_eq!(choose(&server, json!({"images": ["built:on-gamma"]})).await, ["alpha", "gamma"]);
-    server.post(BUILDER, &json!({"host": "gamma"})).await.expect_error(400, "an older shoal");
-    let connection = server.post("/shoal/v1/members/gamma/builder", &json!({})).await;
-    connection.expect_error(503, "an older shoal");
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use shoal_model::io::command::{Command, DocumentChange};
 use shoal_model::io::problem::texts;
 use shoal_model::io::runtime::ContainerHealth;
 
-use crate::harness::{ALPHA, BETA, Cluster, START};
+use crate::harness::{ALPHA, START};
 use crate::server::{HttpResponse, Server};
 
 const JOBS: &str = "/kubernetes/apis/batch/v1/namespaces/default/jobs";
@@ -217,16 +217,6 @@ async fn a_missed_run_starts_late_only_within_its_starting_deadline() {
             assert_eq!(ready(&server).await.len(), count, "{deadline:?}, {is_suspended}");
         }
     }
-}
-
-#[tokio::test]
-async fn work_that_an_older_member_would_run_at_once_is_refused() {
-    let server = Server::new(Cluster::with_older(BETA), None).await;
-    create(&server, JOBS, job(json!({"suspend": true}))).await.expect_error(409, "upgrade beta");
-    let spec =
-        |schedule: &str| json!({"schedule": schedule, "jobTemplate": {"spec": job(json!({}))}});
-    create(&server, CRON_JOBS, spec("@every 1h")).await.expect_error(409, "upgrade beta");
-    create(&server, CRON_JOBS, spec("@hourly")).await.expect(201);
 }
 
 #[tokio::test]

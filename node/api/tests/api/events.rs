@@ -6,7 +6,7 @@ use shoal_api::backend::{LogFrame, LogSource};
 use shoal_model::io::answers::TaskInfo;
 use shoal_runtime::archive::{ContainerLog, EndedTask, Output, SavedLog};
 
-use crate::harness::{ALPHA, BETA, Cluster, GAMMA};
+use crate::harness::{ALPHA, BETA, GAMMA};
 use crate::kubernetes::with_web;
 use crate::server::{Client, Server, service_spec};
 
@@ -197,19 +197,4 @@ async fn the_last_success_of_a_job_outlasts_failed_runs() {
     ] {
         assert!(metrics.contains(sample), "{sample} in {metrics}");
     }
-}
-
-#[tokio::test]
-async fn an_older_member_is_not_asked_for_its_history_but_is_named() {
-    let server = Server::new(Cluster::with_older(BETA), None).await;
-    server.get("/shoal/v1/timeline").await.expect(200);
-    assert_eq!(server.get("/shoal/v1/events").await.json()["unresponsive"][0], "beta");
-    // The TLS listener also opens sessions, but always to both members.
-    let sessions = server.node.calls().sessions.clone();
-    let count = |member| sessions.iter().filter(|asked| **asked == member).count();
-    assert_eq!(count(GAMMA), count(BETA) + 1, "{sessions:?}");
-    server
-        .get("/services/web/logs?stdout=1&ended=1")
-        .await
-        .expect_error(404, "beta runs an older shoal");
 }

@@ -6,7 +6,7 @@ use shoal_model::io::problem::texts;
 use shoal_model::spec::document::{Content, StoredContent};
 use shoal_model::spec::files::RedactedBytes;
 
-use crate::harness::{ALPHA, BETA, Cluster, START};
+use crate::harness::{ALPHA, START};
 use crate::kubernetes::with_web;
 use crate::server::{Server, service_spec};
 
@@ -82,25 +82,4 @@ async fn a_malformed_policy_is_refused_instead_of_matching_too_much() {
     let mut spec = service_spec("db", "db:1", 1);
     spec["Labels"] = json!({"shoal.allow-from": "web"});
     server.post("/services/create", &spec).await.expect_error(400, "only overlay networks");
-}
-
-#[tokio::test]
-async fn policies_wait_for_the_last_upgrade() {
-    let server = Server::new(Cluster::with_older(BETA), None).await;
-    let mut spec = service_spec("db", "db:1", 1);
-    spec["Labels"] = json!({"shoal.allow-from": "web"});
-    server.post("/services/create", &spec).await.expect_error(409, "upgrade beta");
-    let path = POLICIES.replace("shop", "default");
-    server.post(&path, &policy(&json!({}))).await.expect_error(409, "upgrade beta");
-
-    store_inactive(&server, "default");
-    let path = format!("{path}/web");
-    let mut relabelled = server.get(&path).await.json();
-    relabelled["metadata"]["labels"] = json!({"chart": "2"});
-    server.send("PUT", &path, &relabelled.to_string()).await.expect(200);
-    assert!(
-        texts(&server.cluster().core().spec_warnings(START))
-            .concat()
-            .contains("traffic: default/web")
-    );
 }

@@ -9,7 +9,7 @@ use crate::controllers::{
     DEPLOYMENTS, PODS, SETS, change, create, evict, list, pass, ready, replicas, status, template,
     with_object,
 };
-use crate::harness::{ALPHA, BETA, Cluster};
+use crate::harness::{ALPHA, BETA};
 use crate::server::Server;
 
 const DAEMON_SETS: &str = "/kubernetes/apis/apps/v1/namespaces/default/daemonsets";
@@ -153,17 +153,6 @@ async fn recreate_stops_the_old_pods_of_excluded_nodes_unless_no_node_is_left() 
         assert_eq!(images(&server).await, [image; 3], "{node}");
     }
     assert_eq!(pods_on(&server, "beta").await.len(), 3);
-}
-
-#[tokio::test]
-async fn an_update_that_an_older_member_would_roll_out_at_once_is_refused() {
-    let server = Server::new(Cluster::with_older(BETA), None).await;
-    create(&server, SETS, on_delete(replicas(1))).await.expect(201);
-    let update = json!({"template": template("app:2")});
-    change(&server, SETS, update).await.expect_error(409, "upgrade beta");
-    create_with_shared_claim(&server).await;
-    let update = with_claim(json!({}), "app:2");
-    change(&server, DEPLOYMENTS, update).await.expect_error(409, "upgrade beta");
 }
 
 #[tokio::test]

@@ -444,17 +444,6 @@ async fn conflict_copies_are_summed_up_and_removed_from_any_node() {
 }
 
 #[tokio::test]
-async fn a_restic_target_is_refused_while_a_member_is_older() {
-    let server = Server::new(Cluster::with_older(BETA), None).await;
-    let settings = json!({"name": "nas", "schedule": "@daily", "zone": "UTC", "keep": 7});
-    let location = json!({"restic": {"backend": {"directory": "/nonexistent"}}});
-    let target =
-        json!({"settings": settings, "repository": {"location": location, "key": "k".repeat(32)}});
-    let refused = server.post("/shoal/v1/backup-targets", &target).await;
-    refused.expect_error(409, "a restic target needs protocol 20 on all members: upgrade beta");
-}
-
-#[tokio::test]
 async fn a_volume_is_removed_only_if_the_engine_confirms_that_it_is_unused_or_is_stopped() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("engine.sock");

@@ -45,9 +45,8 @@ pub(super) async fn decide_and_check(client: &Client, plan: &mut Plan) -> Outcom
         });
         situation.members_without_image_volumes = older.map(|member| member.name).collect();
     }
-    if let Some(StackRoom { hosts, older_members }) = plan.room.take() {
+    if let Some(StackRoom { hosts }) = plan.room.take() {
         situation.hosts = Some(hosts.into_iter().map(convert).collect());
-        situation.older_members = older_members;
     }
     plan.bundle = unlabelled.decide_bundle(&situation);
     if plan.bundle.labels != first.labels {

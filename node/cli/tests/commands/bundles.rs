@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::deploy::{changes, checked, expect};
-use crate::harness::{Cluster, GAMMA};
+use crate::harness::Cluster;
 use crate::run::{Server, words};
 
 const ANNOUNCEMENT: &str = "+ bundle: db and web run on one host";
@@ -151,12 +151,4 @@ async fn the_reservations_of_other_services_count_and_those_of_the_bundle_only_o
     project["services"].as_object_mut().unwrap().retain(|key, _| key != "agent");
     expect(&server, "deploy -yd", &other, 0, "1 to create").await;
     expect(&server, "diff", &project, 3, "has no room").await;
-}
-
-#[tokio::test]
-async fn an_older_member_keeps_a_new_stack_apart() {
-    let server = Server::start_with(Cluster::with_older(GAMMA), |_| None).await;
-    let output = expect(&server, "deploy -yd", &project(), 0, "an older shoal runs on gamma").await;
-    assert!(output.out.contains(RISK), "{output:#?}");
-    assert!(!format!("{:?}", changes(&server)).contains("shoal.copies.with"));
 }

@@ -34,8 +34,6 @@ pub struct Situation {
     pub data_hosts: BTreeMap<String, BTreeSet<String>>,
     /// `None` if the node has not described them. Then only unchanged services stay in the bundle.
     pub hosts: Option<Vec<Host>>,
-    /// The members that do not support bundles.
-    pub older_members: Vec<String>,
     /// The members that keep a service out of its bundle if it has only the volumes of its image.
     pub members_without_image_volumes: Vec<String>,
     /// The node has refused an earlier decision. It checks each service against the present specs of the others.
@@ -257,13 +255,8 @@ impl Judge<'_> {
 
     /// The members that would keep one of these services out of the bundle.
     fn older_members(&self, services: &[&Candidate]) -> &[String] {
-        let Situation { older_members, members_without_image_volumes, .. } = self.situation;
         let has_any = services.iter().any(|service| service.spec.has_only_image_volumes());
-        if has_any && older_members.is_empty() {
-            members_without_image_volumes
-        } else {
-            older_members
-        }
+        if has_any { &self.situation.members_without_image_volumes } else { &[] }
     }
 
     /// Whether the unit joins by default, which moves no running service, gathers no data from several hosts, and changes no

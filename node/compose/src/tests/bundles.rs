@@ -305,7 +305,6 @@ fn a_change_of_the_cluster_or_of_an_image_splits_nothing() {
     let mut cluster = Cluster::of_three();
     cluster.deploy(&project);
     cluster.hosts = &["h1", "h3"];
-    cluster.situation.older_members = vec!["h3".to_owned()];
     project["services"]["web"]["image"] = json!("web:2");
     let decision = cluster.deploy(&project);
     assert_eq!(cluster.labels(), "db=shop web=shop");
@@ -315,18 +314,10 @@ fn a_change_of_the_cluster_or_of_an_image_splits_nothing() {
 #[test]
 fn no_label_is_added_unless_the_cluster_accepts_it() {
     let project = project(&["db", "web"], &[("x-shoal/bundle", json!("true"))]);
-    let older = vec!["h3".to_owned()];
-    for (situation, obstacle) in [
-        (
-            Situation { older_members: older.clone(), ..Situation::default() },
-            Obstacle::OlderMembers(older),
-        ),
-        (Situation { was_refused: true, ..Situation::default() }, Obstacle::Refused),
-    ] {
-        let mut cluster = Cluster { situation, ..Cluster::of_three() };
-        assert_eq!(obstacle_of(&cluster.deploy(&project), "web"), Some(obstacle));
-        assert_eq!(cluster.labels(), "");
-    }
+    let situation = Situation { was_refused: true, ..Situation::default() };
+    let mut cluster = Cluster { situation, ..Cluster::of_three() };
+    assert_eq!(obstacle_of(&cluster.deploy(&project), "web"), Some(Obstacle::Refused));
+    assert_eq!(cluster.labels(), "");
     let decision = translate(&project, &LAPTOP).unwrap().decide_bundle(&Situation::default());
     assert!(decision.labels.is_empty() && decision.is_open);
     assert_eq!(obstacle_of(&decision, "web"), Some(Obstacle::OlderNode));

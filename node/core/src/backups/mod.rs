@@ -18,7 +18,6 @@ mod timing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use membership::feature::Feature;
 use membership::id::ServiceId;
 use membership::record::{Key, Kind};
 use membership::time::{ClockState, Instant, Millis, Now, Wall};
@@ -237,7 +236,7 @@ impl Pass<'_> {
     fn delete_unused_progress(&mut self, target: &BackupTarget, used: &BTreeMap<Key, Series<'_>>) {
         let view = &self.env.view;
         let seed = ServiceId(target.id.into());
-        if view.members().coordinator(seed, Some(Feature::Backups)) != Some(self.env.me) {
+        if view.members().coordinator(seed) != Some(self.env.me) {
             return;
         }
         let records = target.state_records(view.registers()).into_iter();

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
 
-use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Millis, Wall};
@@ -409,15 +408,12 @@ fn pinned_candidates(view: &View, service: &Service, data: &PinnedData) -> Candi
             && to_placement::host(*id, member).is_some_and(|host| pin.holds(&host))
     });
     // Exactly one live host must match the pin.
-    let (Some((host, member)), None) = (hosts.next(), hosts.next()) else {
+    let (Some((host, _)), None) = (hosts.next(), hosts.next()) else {
         return Err(format!(
             "its host, {}, is down or unknown, or two hosts have that name",
             pin.value()
         ));
     };
-    if !member.profile.as_ref().is_some_and(|profile| profile.supports(Feature::PinnedBackups)) {
-        return Err(format!("its host, {}, runs an older shoal", pin.value()));
-    }
     let mut terms = view.writer_terms().iter().filter(|term| data.sources.contains(&term.volume));
     if let Some(term) = terms.find(|term| term.writer != host || term.missing) {
         return Err(format!("the data of volume {} is not on {}", term.volume, pin.value()));
@@ -456,11 +452,11 @@ fn retain_available(view: &View, mut candidates: Vec<(NodeId, BackupSource)>) ->
         view.members().get(*host).is_some_and(|member| {
             member.is_member()
                 && matches!(member.state, MemberState::Alive | MemberState::Draining)
-                && member.profile.as_ref().is_some_and(|profile| profile.supports(Feature::Backups))
+                && member.profile.is_some()
         })
     });
     if candidates.is_empty() {
-        return Err("the hosts that have the data are unstable or run an older shoal".to_owned());
+        return Err("the hosts that have the data are unstable".to_owned());
     }
     Ok(candidates)
 }

@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use membership::member::{MemberState, Profile};
 use membership::record::Key;
@@ -19,8 +18,8 @@ use shoal_model::io::certificates::{
     ALL_ZONES, Challenge, DNS_LABEL, IssuedCertificate, LABEL, is_near_expiry,
 };
 use shoal_model::spec::document::StoredContent;
+use shoal_model::spec::routes::Route;
 use shoal_model::spec::routes::domains::{base_domain, is_wildcard, wildcard_of};
-use shoal_model::spec::routes::{PORTS_LABEL, Route};
 
 use crate::certificates::stored::{CertificateRecords, account_key, order_key};
 use crate::view::View;
@@ -31,8 +30,6 @@ const MAX_WILDCARD_TRIES: u32 = 3;
 /// The members that can order certificates.
 pub(super) struct Orderers<'a> {
     members: Vec<Orderer<'a>>,
-    /// A member that is too old for DNS-01. It would order the same names with HTTP-01, and would serve no wildcard.
-    pub outdated: Option<String>,
 }
 
 struct Orderer<'a> {
@@ -54,21 +51,15 @@ impl Orderer<'_> {
 
 impl<'a> Orderers<'a> {
     pub(super) fn of(view: &'a View) -> Self {
-        let mut orderers = Self { members: Vec::new(), outdated: None };
+        let mut members = Vec::new();
         for (id, member) in view.members().iter().filter(|(_, member)| member.is_member()) {
             let Some(profile) = member.profile.as_ref() else { continue };
-            let can_order = profile.labels.contains_key(LABEL);
-            if can_order {
+            if profile.labels.contains_key(LABEL) {
                 let is_live = matches!(member.state, MemberState::Alive | MemberState::Draining);
-                orderers.members.push(Orderer { id, is_live, profile });
-            }
-            if (can_order || profile.labels.contains_key(PORTS_LABEL))
-                && !profile.supports(Feature::DnsChallenges)
-            {
-                orderers.outdated = Some(member.name());
+                members.push(Orderer { id, is_live, profile });
             }
         }
-        orderers
+        Self { members }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -81,11 +72,7 @@ impl<'a> Orderers<'a> {
 
     /// Members that are down count too, so that a reboot does not send the CA to a port that may be closed.
     pub(super) fn challenge(&self, name: &str) -> Challenge {
-        if self.outdated.is_none() && self.has_hook_for(name) {
-            Challenge::Dns
-        } else {
-            Challenge::Http
-        }
+        if self.has_hook_for(name) { Challenge::Dns } else { Challenge::Http }
     }
 
     pub(super) fn for_account(&self, directory: &str) -> Option<NodeId> {

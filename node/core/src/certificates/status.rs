@@ -66,11 +66,8 @@ impl<'a> Report<'a> {
     /// Says why the name has no certificate or is not renewed, if something is wrong.
     fn order_error(&self, name: &str) -> Option<String> {
         if self.requested.unavailable.contains(name) {
-            let remedy = self.upgrade_advice(name).unwrap_or_else(|| {
-                "Start a member with an --acme-dns-hook for its zone, or remove the name from the route".to_owned()
-            });
             return Some(format!(
-                "cannot obtain a certificate for {name}: a wildcard needs DNS-01. {remedy}"
+                "cannot obtain a certificate for {name}: a wildcard needs DNS-01. Start a member with an --acme-dns-hook for its zone, or remove the name from the route"
             ));
         }
         let issued = self.stored.issued.get(name);
@@ -108,13 +105,6 @@ impl<'a> Report<'a> {
         Some(format!("cannot remove {record}: {}. {retry}", failure.error))
     }
 
-    fn upgrade_advice(&self, name: &str) -> Option<String> {
-        let member = self.orderers.outdated.as_ref()?;
-        self.orderers
-            .has_hook_for(name)
-            .then_some(format!("The DNS hook is not used until {member} is upgraded"))
-    }
-
     /// Formats an order failure: the cause, the next retry, and the certificate served in the meantime.
     fn describe_failure(&self, name: &str, failure: &AcmeFailure) -> String {
         let serves = match self.stored.issued.get(name).map(|issued| issued.until) {
@@ -127,9 +117,8 @@ impl<'a> Report<'a> {
                 hours(until.since(self.wall))
             ),
         };
-        let advice = self.upgrade_advice(name).map(|text| format!(". {text}")).unwrap_or_default();
         format!(
-            "cannot obtain a certificate for {name} (attempt {}): {}. {}; {serves}{advice}",
+            "cannot obtain a certificate for {name} (attempt {}): {}. {}; {serves}",
             failure.tries,
             failure.error,
             describe_retry(failure, self.wall),

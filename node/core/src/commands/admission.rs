@@ -8,8 +8,7 @@ use membership::id::ServiceId;
 use membership::time::Wall;
 use serde_json::Value;
 use shoal_model::io::command::{CommandError, CommandErrorKind, conflict, invalid, refused};
-use shoal_model::spec::hardware::Hardware;
-use shoal_model::spec::networks::{self, EndpointAllocation, Locality, PREFER_LABEL};
+use shoal_model::spec::networks::{self, EndpointAllocation};
 use shoal_model::spec::routes::protection;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{Partition, ServiceSpec, labels, private_ports, rebalance, scale, timeout};
@@ -19,7 +18,6 @@ use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
 use crate::commands::backups::check_backup_labels;
 use crate::commands::bundles::{accept_volumes, check_sizes};
 use crate::commands::controllers::check_controller;
-use crate::commands::durations::check_durations;
 use crate::commands::gates::check_deployment;
 use crate::commands::lifecycle::check_lifecycle;
 use crate::commands::limits::{check_replicas, peak_replicas};
@@ -111,15 +109,15 @@ pub(crate) fn check(
     }
     warnings.extend(check_allow_from(view, &parsed)?);
     warnings.extend(missing_zone_warning(view, &parsed));
-    warnings.extend(check_controller(view, old, &parsed)?);
-    check_autoscaling(view, &parsed)?;
+    check_controller(old, &parsed)?;
+    check_autoscaling(&parsed)?;
     if let Operation::Rollback { service, is_abandoned } = operation {
         check_deployment(view, None, &parsed)?;
         keep_count(&mut parsed, service, is_abandoned);
         warnings.extend(protection::describe_lost(&service.submitted, &parsed.submitted));
     } else {
         warnings.extend(check_deployment(view, old, &parsed)?);
-        warnings.extend(accept_count(view, &mut parsed, old)?);
+        warnings.extend(accept_count(&mut parsed, old));
         check_global(view, old.and_then(Service::active), &parsed)?;
     }
     parsed.check_single_writer()?;
@@ -146,7 +144,7 @@ pub(crate) fn check(
         check_routes(view, old.map(|old| &old.submitted.labels), &parsed.submitted.labels)?;
         shoal_model::spec::logs::check(&parsed.submitted)?;
         labels::refuse_ineffective(&parsed.submitted, old.map(|old| &*old.submitted))?;
-        warnings.extend(check_sizes(view, old, &parsed, &volumes.replicated)?);
+        warnings.extend(check_sizes(old, &parsed, &volumes.replicated)?);
         check_backup_labels(view, old, &parsed, &volumes.replicated)?;
         if runs_predeploy(old, &parsed) {
             check_predeploy_volumes(view, old, &parsed, &volumes.replicated)?;
@@ -215,31 +213,13 @@ fn check_references(view: &View, spec: &ServiceSpec, wall: Wall) -> Result<(), C
     view.assets().check(spec)?;
     check_start_conditions(view, spec, wall)?;
     check_lifecycle(view, spec)?;
-    check_durations(view, spec)?;
-    if rebalance::parse(&spec.submitted)? == Some(false) {
-        require_feature(view, Feature::VolumeProtection, &format!("{}=false", rebalance::LABEL))?;
-    }
-    if timeout::parse(&spec.submitted)?.is_some() {
-        require_feature(view, Feature::JobTimeouts, &format!("the label {}", timeout::LABEL))?;
-    }
-    if !private_ports::parse(&spec.submitted)?.is_empty() {
-        require_feature(view, Feature::PrivatePorts, "a port with an address")?;
-    }
-    let hardware = Hardware::of(&spec.submitted.container().labels).unwrap_or_default();
-    if !hardware.constraints().is_empty() {
-        require_feature(
-            view,
-            Feature::DeviceRequests,
-            "a GPU, a CDI device, a runtime or pid: host",
-        )?;
-    }
+    rebalance::parse(&spec.submitted)?;
+    timeout::parse(&spec.submitted)?;
+    private_ports::parse(&spec.submitted)?;
     if networks::provider(&spec.name, &spec.submitted.task_template)?.is_some() {
         require_feature(view, Feature::SafeDefaults, "network_mode: service:NAME")?;
     }
-    if spec.locality == Locality::Zone {
-        require_feature(view, Feature::ZonePreference, &format!("{PREFER_LABEL}=zone"))?;
-    }
-    check_sharing(view, spec)
+    check_sharing(spec)
 }
 
 /// Checks the predeploy job or the canary that is derived from the service `origin`. It has no ports, addresses or

@@ -1,12 +1,10 @@
 //! Admission of the label that limits a service's clients.
 
-use membership::feature::Feature;
 use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::network_policy::allow_from::{LABEL, parse};
 use shoal_model::spec::networks::IngressPort;
 
-use crate::commands::require_feature;
 use crate::view::View;
 
 /// Returns a warning if the service publishes ports, which the label leaves open.
@@ -16,7 +14,6 @@ pub(super) fn check_allow_from(
 ) -> Result<Option<String>, CommandError> {
     let Some(text) = spec.submitted.label(LABEL) else { return Ok(None) };
     parse(text)?;
-    require_feature(view, Feature::NetworkPolicies, &format!("the label {LABEL}"))?;
     let overlays = spec.networks.iter().filter_map(|on| view.networks().get(on.network)).count();
     let attached = spec.networks.len().max(spec.submitted.task_template.networks.len());
     if overlays == 0 || overlays < attached {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::id::AssetId;
 use membership::record::{Kind, MAX_BODY_BYTES};
 use membership::time::Now;
@@ -17,7 +16,6 @@ use shoal_model::spec::objects::AssetSpec;
 
 use crate::commands::drafter::Drafter;
 use crate::commands::namespaces::{ObjectKind, enforce_policy};
-use crate::commands::require_feature;
 use crate::desired::assets::{
     Asset, AssetBody, ENCRYPTION_OVERHEAD, MAX_SPEC_BYTES, changed_fields, users,
 };
@@ -39,19 +37,10 @@ impl Drafter<'_> {
         let name = &fields.name;
         assets::check_name(name).map_err(invalid)?;
         enforce_policy(&self.env.view, ObjectKind::Asset(kind), spec)?;
-        if KeyFormat::of(&fields)?.is_some() {
-            require_feature(
-                &self.env.view,
-                Feature::AssetKeys,
-                &format!("the label {KEYS_LABEL}"),
-            )?;
-        }
+        KeyFormat::of(&fields)?;
         // A driver supplies the secret's value, so there is no content whose size could be checked.
-        match SecretDriver::of(kind, &fields) {
-            Some(_) => {
-                require_feature(&self.env.view, Feature::SecretDrivers, "a secret with a driver")?
-            }
-            None => check_size(kind, content)?,
+        if SecretDriver::of(kind, &fields).is_none() {
+            check_size(kind, content)?;
         }
         if self.env.view.assets().named(kind, name).is_some() {
             let text = format!("{} {name} already exists", kind.name());

@@ -1,17 +1,12 @@
 //! The replica count of an autoscaled service when an operator creates, updates or rolls it back.
 
-use membership::feature::Feature;
 use serde_json::Value;
 use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::ServiceSpec;
-use shoal_model::spec::scale::{
-    DELAY_LABEL, KEEP_LABEL, LABELS, Metric, RELEASED_DELAY_LABEL, SCALE_LABEL,
-};
+use shoal_model::spec::scale::{KEEP_LABEL, LABELS, SCALE_LABEL};
 
-use crate::commands::require_feature;
 use crate::desired::edits;
 use crate::desired::services::Service;
-use crate::view::View;
 
 /// Carries the autoscaling labels over to a spec that does not autoscale, if the current spec marks them to be kept. A
 /// deploy drops the mark along with the range. `--label-rm` drops only the range, and so ends autoscaling.
@@ -30,25 +25,12 @@ pub(crate) fn keep_range(spec: &mut Value, old: &ServiceSpec) {
 }
 
 /// # Errors
-/// The range does not suit the service, or an older member would ignore it, the metric or the scale-down delay.
-pub(super) fn check_autoscaling(view: &View, parsed: &ServiceSpec) -> Result<(), CommandError> {
-    let Some(range) = parsed.scale else { return Ok(()) };
-    if range.scales_to_zero {
-        require_feature(view, Feature::ScaleToZero, "scaling to zero")?;
-        if parsed.submitted.pool().is_some() {
-            let text = format!(
-                "label {SCALE_LABEL}: a service in a pool cannot scale to zero, because its hosts cannot wake it"
-            );
-            return Err(invalid(text));
-        }
-    }
-    if range.metric != Metric::Cpu {
-        require_feature(view, Feature::ScalingMetrics, "autoscaling by a metric other than CPU")?;
-    }
-    let delay = parsed.submitted.label(DELAY_LABEL);
-    if delay.is_some() && delay != parsed.submitted.label(RELEASED_DELAY_LABEL) {
-        let label = format!("the label {DELAY_LABEL} without an equal {RELEASED_DELAY_LABEL}");
-        require_feature(view, Feature::ScaleDownDelayLabel, &label)?;
+/// A service in a pool asks to scale to zero.
+pub(super) fn check_autoscaling(parsed: &ServiceSpec) -> Result<(), CommandError> {
+    if parsed.scale.is_some_and(|range| range.scales_to_zero) && parsed.submitted.pool().is_some() {
+        return Err(invalid(format!(
+            "label {SCALE_LABEL}: a service in a pool cannot scale to zero, because its hosts cannot wake it"
+        )));
     }
     Ok(())
 }
@@ -56,14 +38,7 @@ pub(super) fn check_autoscaling(view: &View, parsed: &ServiceSpec) -> Result<(),
 /// Sets the replica count to store, and returns a warning if there is one. An update can raise the autoscaler's
 /// count or stop the service with 0. It cannot otherwise lower the count, or every deploy would undo the
 /// autoscaler's work.
-///
-/// # Errors
-/// Fails if an older member would restart a stopped service.
-pub(super) fn accept_count(
-    view: &View,
-    parsed: &mut ServiceSpec,
-    service: Option<&Service>,
-) -> Result<Option<String>, CommandError> {
+pub(super) fn accept_count(parsed: &mut ServiceSpec, service: Option<&Service>) -> Option<String> {
     let old = service.and_then(|service| service.spec.as_ref().ok());
     // A service is asleep while it is scaled to zero and waits for a request to wake it.
     let is_asleep = service.is_some_and(Service::is_asleep);
@@ -80,29 +55,28 @@ pub(super) fn accept_count(
             service.is_some_and(|service| service.body.document.is_none())
                 || old.submitted.label(SCALE_LABEL).is_some()
         };
-        return Ok(old.filter(had_label).and_then(|old| old.scale).map(|range| {
+        return old.filter(had_label).and_then(|old| old.scale).map(|range| {
             format!(
                 "service '{}' is no longer autoscaled and has {requested} replicas: the new spec lacks the label {SCALE_LABEL}={}..{}", parsed.name, range.range().0, range.max
             )
-        }));
+        });
     };
     if requested == 0 && range.scales_to_zero {
         // A stack file with no replicas must not stop the service whenever it is deployed.
         parsed.replicas = current.min(range.max);
-        return Ok((current > 0).then(|| format!("service '{}' keeps its replicas until it is unused. To stop it now, raise its minimum to 1 and scale it to 0", parsed.name)));
+        return (current > 0).then(|| format!("service '{}' keeps its replicas until it is unused. To stop it now, raise its minimum to 1 and scale it to 0", parsed.name));
     }
     if requested == 0 {
-        return require_feature(view, Feature::ScalingMetrics, "stopping an autoscaled service")
-            .map(|()| None);
+        return None;
     }
     parsed.replicas = range.clamp_replicas(requested.max(current));
     let is_explicit = parsed.submitted.mode.count().is_some();
-    Ok((is_explicit && old.is_some() && requested < parsed.replicas && requested != current).then(|| {
+    (is_explicit && old.is_some() && requested < parsed.replicas && requested != current).then(|| {
         format!(
             "service '{}' is autoscaled, and keeps {} replicas until its load allows fewer. To have fewer now, lower the maximum ({}){}", parsed.name, parsed.replicas, range.max,
 if range.scales_to_zero { "" } else { "; to stop it, scale it to 0" }
         )
-    }))
+    })
 }
 
 /// A rollback does not stop an autoscaled service, although its previous spec may date from a time when it was stopped.

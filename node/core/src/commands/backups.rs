@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::record::Record;
 use membership::time::{Now, Wall};
 use rand::RngExt;
-use shoal_model::io::backups::{SettingsUpdate, TargetChange, TargetSettings};
+use shoal_model::io::backups::{TargetChange, TargetSettings};
 use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, invalid, not_found};
 use shoal_model::spec::backup::{BackupPolicy, DUMP, EXCLUDE, MAX_DUMPED_REPLICAS, PATHS, TARGETS};
 use shoal_model::spec::{Mode, ServiceSpec, written_data};
@@ -16,7 +15,6 @@ use crate::backups::series::{Series, selected_services};
 use crate::backups::stored::{BackupTarget, RunRequest};
 use crate::commands::drafter::Drafter;
 use crate::commands::limits::peak_replicas;
-use crate::commands::require_feature;
 use crate::desired::services::Service;
 use crate::records::json_body;
 use crate::view::View;
@@ -54,7 +52,6 @@ impl Drafter<'_> {
                 let old = find_target(view, &name)?;
                 let settings = settings.apply_to(&old.settings);
                 settings.check().map_err(invalid)?;
-                check_policy_change(view, &old.settings, &settings)?;
                 let credentials =
                     credentials.map_or_else(|| old.credentials.clone(), |new| new.bytes().to_vec());
                 let target = BackupTarget { settings, credentials, since: wall, ..old.clone() };
@@ -88,7 +85,6 @@ impl Drafter<'_> {
                 writes.push(target.request_key().write(&request)?);
             }
             TargetChange::RunSeries { name, series } => {
-                require_feature(view, Feature::Bundles, "the backup of a single stack")?;
                 let (target, request) = prepare_request(view, &name, wall)?;
                 for series in &series {
                     writes.push(target.series_request_key(series).write(&request)?);
@@ -126,7 +122,6 @@ fn find_target(view: &View, name: &str) -> Result<BackupTarget, CommandError> {
 
 fn check_new_target(view: &View, settings: &TargetSettings) -> Result<(), CommandError> {
     settings.check().map_err(invalid)?;
-    require_feature(view, Feature::Backups, "a backup target")?;
     if BackupTarget::named(view.registers(), &settings.name).is_some() {
         return Err(conflict(format!(
             "backup target {0} already exists: change it with `shoal backup target update {0}`, or print its key again with `shoal backup target key {0}`",
@@ -135,39 +130,6 @@ fn check_new_target(view: &View, settings: &TargetSettings) -> Result<(), Comman
     }
     if BackupTarget::all(view.registers()).len() >= MAX_TARGETS {
         return Err(conflict(format!("a cluster can have at most {MAX_TARGETS} backup targets")));
-    }
-    Ok(())
-}
-
-/// An older member would apply a new schedule or a lower count at once, and delete the surplus backups.
-fn check_policy_change(
-    view: &View,
-    old: &TargetSettings,
-    new: &TargetSettings,
-) -> Result<(), CommandError> {
-    if new.keep >= old.keep && (&new.schedule, &new.zone) == (&old.schedule, &old.zone) {
-        return Ok(());
-    }
-    require_feature(
-        view,
-        Feature::BackupRetention,
-        "a new schedule or a lower retention of backups",
-    )
-}
-
-/// Applies [`check_policy_change`] to a change of a service's labels.
-fn check_label_change(view: &View, old: &Service, new: &BackupPolicy) -> Result<(), CommandError> {
-    let before = BackupPolicy::parse(&old.submitted).unwrap_or_default();
-    if !has_data(old, &before) {
-        return Ok(());
-    }
-    for target in BackupTarget::all(view.registers()) {
-        let settings_of = |policy: &BackupPolicy| {
-            let (schedule, keep) = (policy.schedule.clone(), policy.keep);
-            SettingsUpdate { schedule, keep, ..SettingsUpdate::default() }
-                .apply_to(&target.settings)
-        };
-        check_policy_change(view, &settings_of(&before), &settings_of(new))?;
     }
     Ok(())
 }
@@ -227,16 +189,11 @@ pub(super) fn check_backup_labels(
         return Ok(());
     }
     let policy = policy?;
-    if let Some(old) = old {
-        check_label_change(view, old, &policy)?;
-    }
     if !policy.needs_target() {
         return Ok(());
     }
-    require_feature(view, Feature::Backups, &format!("a service with {TARGETS} labels"))?;
-    if !policy.pinned.is_empty() {
-        require_feature(view, Feature::PinnedBackups, &format!("the label {PATHS}"))?;
-    } else if policy.dump.is_none()
+    if policy.pinned.is_empty()
+        && policy.dump.is_none()
         && (policy.skips_volumes || replicated.is_empty() && !has_pinned_data(spec))
     {
         return Err(invalid(format!(

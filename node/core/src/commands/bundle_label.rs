@@ -31,18 +31,10 @@ pub(crate) fn keep_bundle(spec: &mut Value, service: &Service) {
 /// Returns whether the spec asks for another bundle than the stored one does.
 ///
 /// # Errors
-/// The new value is invalid, or a member would ignore it.
-pub(super) fn check_key(
-    view: &View,
-    old: Option<&Service>,
-    parsed: &ServiceSpec,
-) -> Result<bool, CommandError> {
+/// The new value is invalid.
+pub(super) fn check_key(old: Option<&Service>, parsed: &ServiceSpec) -> Result<bool, CommandError> {
     let before = old.and_then(|old| bundle::label(&old.submitted));
-    if before == bundle::label(&parsed.submitted) || bundle::parse(&parsed.submitted)?.is_none() {
-        return Ok(false);
-    }
-    require_feature(view, Feature::Bundles, &format!("the label {WITH}"))?;
-    Ok(true)
+    Ok(before != bundle::label(&parsed.submitted) && bundle::parse(&parsed.submitted)?.is_some())
 }
 
 /// Checks the service `new` against the others of its bundle in `after`. Returns a warning.

@@ -5,17 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::clock::Stamp;
-use membership::feature::Feature;
 use membership::id::ServiceId;
 use serde_json::Value;
 use shoal_model::io::command::{CommandError, invalid};
-use shoal_model::spec::volume_policy::{self, VolumePolicy};
+use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volume_size::{SIZE, VolumeSizes};
 use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec, bundle};
 
 use crate::commands::bundle_label::{check_bundle, check_key, describe_lack_of_volumes};
 use crate::commands::member_groups::check_member_volumes;
-use crate::commands::require_feature;
 use crate::desired::bundles::Bundle;
 use crate::desired::services::{Service, ServiceBody, Services};
 use crate::view::View;
@@ -31,7 +29,7 @@ pub(super) struct Accepted {
 }
 
 /// # Errors
-/// Fails if the volumes cannot be replicated as specified, or if a member is too old to replicate them.
+/// Fails if the volumes cannot be replicated as specified.
 pub(super) fn accept_volumes(
     view: &View,
     id: ServiceId,
@@ -41,7 +39,7 @@ pub(super) fn accept_volumes(
     let old = view.services().get(id);
     let stored = old.and_then(|old| old.body.partition.clone());
     let mut accepted = Accepted { partition: stored, ..Accepted::default() };
-    let has_new_key = check_key(view, old, parsed)?;
+    let has_new_key = check_key(old, parsed)?;
     if parsed.local_volumes.is_empty() {
         accepted.warnings.extend(has_new_key.then(describe_lack_of_volumes));
         return Ok(accepted);
@@ -55,19 +53,12 @@ pub(super) fn accept_volumes(
         accepted.warnings.push(error.to_string());
     }
     let interval = VolumePolicy::check_interval(&parsed.submitted);
-    if old.is_none_or(|old| VolumePolicy::check_interval(&old.submitted) != interval)
-        && interval?.is_some()
-    {
-        let label = format!("a volume with the label {}", volume_policy::INTERVAL);
-        require_feature(view, Feature::RoundIntervals, &label)?;
+    if old.is_none_or(|old| VolumePolicy::check_interval(&old.submitted) != interval) {
+        interval?;
     }
     let policy = VolumePolicy::parse(&parsed.submitted);
-    if old.is_none_or(|old| VolumePolicy::parse(&old.submitted) != policy)
-        && policy? != VolumePolicy::default()
-    {
-        let labels =
-            format!("a volume with one of the labels {}", volume_policy::LABELS.join(", "));
-        require_feature(view, Feature::VolumeProtection, &labels)?;
+    if old.is_none_or(|old| VolumePolicy::parse(&old.submitted) != policy) {
+        policy?;
     }
     // Volumes that a slot mounts together are replicated as one bundle, which other services may share. The remaining
     // checks therefore look at those services too, as they would be after the change.
@@ -87,14 +78,6 @@ pub(super) fn accept_volumes(
     };
     accepted.replicated.clone_from(&follows.names);
     let volumes = follows.names.join(", ");
-    if parsed.replication.is_some() {
-        require_feature(view, Feature::Volumes, &format!("replication of volume {volumes}"))?;
-    }
-    if let Some(feature) = bundle_feature(new)
-        && old.and_then(bundle_feature).is_none()
-    {
-        require_feature(view, Feature::VolumeGroups, &format!("{feature} ({volumes})"))?;
-    }
     if parsed.update.start_first || parsed.rollback.start_first {
         accepted.warnings.push(format!(
             "the order start-first is applied as stop-first: otherwise two tasks would use replicated volume {volumes} at the same time"
@@ -120,7 +103,6 @@ pub(super) fn accept_volumes(
 /// Checks the sizes of a spec whose mount sources `replicated` are replicated. A rollback is not checked: it may return to
 /// a smaller size, which leaves the images as they are. Returns warnings.
 pub(super) fn check_sizes(
-    view: &View,
     old: Option<&Service>,
     parsed: &ServiceSpec,
     replicated: &[String],
@@ -139,7 +121,6 @@ pub(super) fn check_sizes(
         )));
     }
     sizes.refuse_shrinking(&before)?;
-    require_feature(view, Feature::VolumeProtection, &format!("a volume with the label {SIZE}"))?;
     Ok(warnings)
 }
 
@@ -170,23 +151,6 @@ fn decide_partition(view: &View, new: &Service) -> Option<&'static str> {
         bundle.partition == Partition::Fenced || is_new && view.members().count() >= 3
     };
     Some(if replicated.iter().any(is_fenced) { "fenced" } else { "available" })
-}
-
-/// A use of replicated volumes that needs [`Feature::VolumeGroups`] on all members.
-fn bundle_feature(service: &Service) -> Option<&'static str> {
-    if service.bundles.is_empty() {
-        return None;
-    }
-    let declared = service.declared.as_deref()?;
-    let bundles = || service.bundles.values();
-    if declared.mode.is_job() || bundles().any(|bundle| bundle.is_shared) {
-        Some("sharing a replicated volume")
-    } else if bundles().any(|bundle| bundle.volumes.len() > 1) {
-        Some("a bundle of replicated volumes")
-    } else {
-        let start_first = declared.update.start_first || declared.rollback.start_first;
-        start_first.then_some("start-first with a replicated volume")
-    }
 }
 
 /// The names of the other services that mount each replicated volume of a service, except those that it has asked for by the label.

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::record::Kind;
@@ -16,7 +15,6 @@ use shoal_model::record_keys;
 use shoal_model::spec::objects::NodeSpec;
 
 use crate::commands::drafter::Drafter;
-use crate::commands::require_feature;
 use crate::commands::sharing::check_node_labels;
 use crate::desired::conflict_copies::ConflictCopyRecord;
 use crate::desired::{edits, ipv6_ingress};
@@ -59,7 +57,7 @@ impl Drafter<'_> {
         };
         require_version(crate::view::members::node_version(known), version)?;
         let settings = NodeSettings::parse(spec, known.settings.stamp).map_err(invalid)?;
-        check_node_labels(&self.env.view, known, &settings)?;
+        check_node_labels(known, &settings)?;
         if let Some(pool) = &known.pool
             && NodeSpec::from(spec).role == "manager"
         {
@@ -130,9 +128,6 @@ impl Drafter<'_> {
 
     /// Switching off also writes a record, which then wins against one that this node has not received yet.
     pub(super) fn set_ipv6_ingress(&mut self, is_enabled: bool, now: Now) -> Outcome {
-        if is_enabled {
-            require_feature(&self.env.view, Feature::Ipv6Ingress, "accepting IPv6")?;
-        }
         let key = record_keys::IPV6_INGRESS;
         let body = ipv6_ingress::body(self.env.cluster_id, is_enabled);
         Ok((Vec::from_iter(self.draft(key.kind, key.id, Some(body), now)?), done()))

@@ -1,11 +1,8 @@
 //! Commands that maintain the records of conflict copies: an operator's removal, and the reports of the host that has the data.
 
-use membership::feature::Feature;
 use membership::record::Key;
 use membership::time::Now;
-use shoal_model::io::command::{
-    CommandError, ConflictCopyChange, Outcome, conflict, done, not_found,
-};
+use shoal_model::io::command::{CommandError, ConflictCopyChange, Outcome, done, not_found};
 use shoal_model::io::event::{Event, EventKind};
 
 use crate::commands::drafter::Drafter;
@@ -83,18 +80,9 @@ fn conflict_copy(view: &View, id: u128) -> Result<(ConflictCopyRecord, bool), Co
 /// deletion.
 fn discard_conflict_copy(view: &View, id: u128) -> Result<Writes, CommandError> {
     let (copy, _) = conflict_copy(view, id)?;
-    let Some(host) = view.members().get(copy.host).filter(|host| host.is_member()) else {
+    if !view.members().get(copy.host).is_some_and(|host| host.is_member()) {
         // A host that is no longer a member will never report the deletion.
         return forget_conflict_copy(view, id);
-    };
-    if host.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::ConflictCopyDiscard))
-    {
-        let text = format!(
-            "{} runs an older shoal: upgrade it, or run `docker volume rm {}` there and dismiss the conflict",
-            host.name(),
-            copy.name
-        );
-        return Err(conflict(text));
     }
     Ok(vec![(Discard::key(&copy), Some(Discard { v: 1, discarded: copy }.stored()))])
 }

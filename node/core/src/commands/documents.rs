@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::record::Digest;
 use membership::time::Now;
 use membership::wire;
 use rand::RngExt;
 use shoal_model::access::allowance::AllowanceKind;
 use shoal_model::io::command::{
-    CommandError, DocumentChange, Outcome, Reply, done, invalid, not_found, require_version,
+    CommandError, DocumentChange, Outcome, done, invalid, not_found, require_version,
 };
 use shoal_model::slot::Protocol;
 use shoal_model::spec::document::{Definition, DocumentBody, Endpoint, StoredContent};
@@ -19,7 +18,6 @@ use shoal_model::spec::registry_auth::AuthChange;
 use crate::commands::drafter::Drafter;
 use crate::commands::limits::check_replicas;
 use crate::commands::namespaces::enforce_definition;
-use crate::commands::require_feature;
 use crate::commands::routes::check_document_routes;
 use crate::commands::services::Direction;
 use crate::commands::services::service_at;
@@ -29,9 +27,6 @@ use crate::view::View;
 
 impl Drafter<'_> {
     pub(super) fn change_document(&mut self, change: DocumentChange, now: Now) -> Outcome {
-        if !matches!(change, DocumentChange::Remove { .. }) {
-            require_feature(&self.env.view, Feature::Documents, "this API")?;
-        }
         match change {
             DocumentChange::Put { name, version, content, definition } => {
                 self.put_document(name, version, &content, definition, now)
@@ -66,29 +61,11 @@ impl Drafter<'_> {
         let view = &self.env.view;
         let identity =
             document_at(view, &name, version)?.map(|document| (document.id, document.created));
-        let mut warnings = Vec::new();
         match &mut definition {
-            Some(Definition::Binding) => {
-                let older = view.members().lacking(Feature::ServiceAccounts).join(", ");
-                if !older.is_empty() {
-                    warnings.push(format!(
-                        "pods on {older} get no token: upgrade shoal there, and then restart them"
-                    ));
-                }
-            }
             Some(Definition::Endpoint(endpoint)) => {
                 choose_address(view, &name, endpoint)?;
                 choose_ports(view, &name, endpoint)?;
-                let older = view.members().lacking(Feature::ZonePreference).join(", ");
-                if endpoint.prefers_zone && !older.is_empty() {
-                    warnings
-                        .push(format!("clients on {older} reach all zones: upgrade shoal there"));
-                }
             }
-            Some(Definition::NetworkPolicy(_)) => {
-                require_feature(view, Feature::NetworkPolicies, "a NetworkPolicy")?;
-            }
-            Some(Definition::Budget(_)) => {}
             Some(Definition::Routes(routes)) => {
                 let old = view.documents().get(&name).and_then(Document::routing);
                 check_document_routes(view, old, routes)?;
@@ -104,7 +81,8 @@ impl Drafter<'_> {
                     autoscaler.max.max(autoscaler.min).into(),
                 )?;
             }
-            None => {}
+            Some(Definition::Binding | Definition::NetworkPolicy(_) | Definition::Budget(_))
+            | None => {}
         }
         enforce_definition(view, &name, definition.as_ref())?;
         // An update keeps the id and the creation stamp, which decides conflicts between documents.
@@ -121,10 +99,7 @@ impl Drafter<'_> {
             content: content.bytes.bytes().to_vec(),
         };
         let body = wire::encode(&body).map_err(|error| invalid(error.to_string()))?;
-        Ok((
-            Vec::from_iter(self.draft(key.kind, key.id, Some(body), now)?),
-            Reply::Done { warnings },
-        ))
+        Ok((Vec::from_iter(self.draft(key.kind, key.id, Some(body), now)?), done()))
     }
 }
 

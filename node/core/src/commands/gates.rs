@@ -1,6 +1,5 @@
 //! Predeploy jobs and canaries in service commands, and the stable version that an update or a rollback refers to.
 
-use membership::feature::Feature;
 use membership::record::Kind;
 use membership::time::{Now, Wall};
 use serde_json::Value;
@@ -13,7 +12,6 @@ use shoal_model::spec::{Mode, RestartCondition, ServiceSpec};
 use crate::commands::bundle_label::keep_bundle;
 use crate::commands::drafter::Drafter;
 use crate::commands::predeploy::next_job;
-use crate::commands::require_feature;
 use crate::desired::derived::{Derived, PredeployState};
 use crate::desired::rollout::{Rollout, RolloutState, UPDATING};
 use crate::desired::service_records::{Gates, PredeployJob, StableSpec};
@@ -38,7 +36,7 @@ pub(super) fn local_volumes<'s>(view: &View, spec: &'s ServiceSpec) -> Vec<&'s S
 /// Validates the [deployment](Deployment) of a submitted spec, and returns warnings.
 ///
 /// # Errors
-/// A label is invalid or does not suit the service, or an older member would ignore it.
+/// A label is invalid or does not suit the service.
 pub(super) fn check_deployment(
     view: &View,
     old: Option<&Service>,
@@ -47,11 +45,6 @@ pub(super) fn check_deployment(
     if Deployment::parse(&spec.submitted)?.is_none() {
         return Ok(Vec::new());
     }
-    require_feature(
-        view,
-        Feature::Deployments,
-        "a predeploy job, a canary, an ordered start or an endpoint",
-    )?;
     let used = [
         (Derived::Predeploy, PREDEPLOY_LABEL, spec.predeploy().is_some()),
         (Derived::Canary, CANARY_LABEL, spec.canary().is_some()),

@@ -4,18 +4,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::record::{Kind, Record};
 use membership::time::Now;
-use shoal_model::io::command::{Outcome, Reply, conflict, done};
+use shoal_model::io::command::{Outcome, conflict, done};
 use shoal_model::io::{Effect, JoinPolicy};
 use shoal_model::spec::files::RedactedBytes;
 
+use crate::commands::CommandState;
 use crate::commands::drafter::Drafter;
-use crate::commands::{CommandState, require_feature};
 use crate::desired::trust::Trust;
 use crate::env::Env;
+use crate::records::rotation::draft_rotation;
 use crate::view::members::{Admission, AdmissionBody};
 
 /// Derives the join policy from the records. Returns `None` if the token has never been rotated.
@@ -55,16 +55,13 @@ impl CommandState {
 impl Drafter<'_> {
     /// Rotates the join token, and revokes a node in the same record. Other members are not affected.
     pub(super) fn change_token(
-        &mut self,
+        &self,
         secret: &RedactedBytes,
         revokes: Option<NodeId>,
         now: Now,
     ) -> Outcome {
-        require_feature(&self.env.view, Feature::TokenRotation, "token rotation")?;
         let revokes = revokes.into_iter().collect();
-        let (records, warning) =
-            self.store.draft_rotation(self.env, self.peers, secret, revokes, now)?;
-        Ok((records, Reply::Done { warnings: Vec::from_iter(warning) }))
+        Ok((vec![draft_rotation(self.env, secret, revokes, now)?], done()))
     }
 
     /// Removes a node, and rotates the token that it has.
@@ -76,14 +73,9 @@ impl Drafter<'_> {
         secret: &RedactedBytes,
         now: Now,
     ) -> Outcome {
-        let (removal, removal_reply) = self.remove_node(id, force, allow_partition, now)?;
-        let (mut records, mut reply) = self.change_token(secret, Some(id), now)?;
+        let (removal, reply) = self.remove_node(id, force, allow_partition, now)?;
+        let (mut records, _) = self.change_token(secret, Some(id), now)?;
         records.extend(removal);
-        if let (Reply::Done { warnings }, Reply::Done { warnings: more }) =
-            (&mut reply, removal_reply)
-        {
-            warnings.extend(more);
-        }
         Ok((records, reply))
     }
 

@@ -1,39 +1,18 @@
 //! Validates the probes, hooks, additional containers and variables of a submitted spec.
 
-use membership::feature::Feature;
 use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::files::KeyFormat;
-use shoal_model::spec::lifecycle::{AssetRef, Lifecycle, PRIMARY, Source, TaskField, Variable};
+use shoal_model::spec::lifecycle::{AssetRef, Lifecycle, Source, TaskField, Variable};
 use shoal_model::spec::pod::PodLayout;
 
-use crate::commands::require_feature;
 use crate::view::View;
 
 /// # Errors
-/// A label is invalid, a variable has no source, or an older member would start the task without its lifecycle.
+/// A label is invalid, or a variable has no source.
 pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), CommandError> {
-    if let Some(rule) =
-        spec.constraints.iter().find(|rule| rule.is_set() || rule.key().contains('/'))
-    {
-        require_feature(view, Feature::ExtendedSpecs, &format!("the constraint {rule}"))?;
-    }
     if let Some(composition) = spec.submitted.task_template.composition()? {
-        require_feature(view, Feature::Documents, "a composition")?;
-        let layout = PodLayout::of(&spec.submitted.task_template, spec.restart.condition)?;
-        if let Some(part) = layout.as_ref().and_then(PodLayout::essential_part) {
-            require_feature(view, Feature::Pods, part)?;
-        }
-        if composition.joins_host_processes {
-            require_feature(view, Feature::HostProcesses, "hostPID")?;
-        }
-        if composition.has_joined_source() {
-            require_feature(
-                view,
-                Feature::Pods,
-                "this pod's uid, name or labels as a variable or a file",
-            )?;
-        }
+        PodLayout::of(&spec.submitted.task_template, spec.restart.condition)?;
         if spec.submitted.pool().is_some() && composition.documents().next().is_some() {
             let text =
                 "the restricted hosts of a pool receive no documents, which this service needs";
@@ -43,14 +22,6 @@ pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), Com
     let Some(lifecycle) = Lifecycle::parse(&spec.submitted.container().labels)? else {
         return Ok(());
     };
-    require_feature(
-        view,
-        Feature::TaskLifecycle,
-        "a probe, hook, init container, sidecar, group or variable from a label",
-    )?;
-    if lifecycle.primary.is_some() {
-        require_feature(view, Feature::PrimaryChecks, &format!("the label {PRIMARY}"))?;
-    }
     let invalid_label = |label: &str, reason| invalid(format!("label shoal.{label}: {reason}"));
     for asset in &lifecycle.env_from {
         check_asset(view, spec, asset, true).map_err(|reason| invalid_label("env-from", reason))?;

@@ -1,6 +1,5 @@
 //! Commands that show and end the maintenance page of a stack. Repeating either changes nothing.
 
-use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use membership::record::Record;
 use membership::time::Now;
@@ -9,12 +8,10 @@ use shoal_model::io::maintenance_page::MaintenancePage;
 use shoal_model::spec::routes::PORTS_LABEL;
 
 use crate::commands::drafter::Drafter;
-use crate::commands::require_feature;
 use crate::desired::maintenance_pages::{page_key, read_page, read_pages};
 use crate::desired::releases::{read_releases, services_of};
 use crate::desired::services::Service;
 use crate::view::View;
-use crate::view::members::MemberEntry;
 
 const MAX_MESSAGE_BYTES: usize = 1_000;
 /// In each namespace. An interrupted removal of a stack can leave its page behind, so the stacks do not bound their number.
@@ -28,7 +25,6 @@ impl Drafter<'_> {
         now: Now,
     ) -> Outcome {
         let view = &self.env.view;
-        require_feature(view, Feature::MaintenancePages, "a maintenance page")?;
         if message.len() > MAX_MESSAGE_BYTES || message.contains(char::is_control) {
             return Err(invalid(format!(
                 "the message must be one line of at most {MAX_MESSAGE_BYTES} bytes. Nothing was changed"
@@ -116,7 +112,7 @@ fn check_can_show(view: &View, stack: &str) -> Result<(), CommandError> {
 }
 
 /// The hosts that may accept requests for the stack. The settings of one that has been down since this node started are unknown.
-fn serving_hosts<'a>(view: &'a View, stack: &str) -> Vec<(NodeId, &'a MemberEntry)> {
+fn serving_hosts(view: &View, stack: &str) -> Vec<NodeId> {
     let services = services_of(view.services(), stack);
     let hosts = view.members().iter().filter(|(_, host)| {
         let pool = host.pool.as_deref();
@@ -124,24 +120,18 @@ fn serving_hosts<'a>(view: &'a View, stack: &str) -> Vec<(NodeId, &'a MemberEntr
             && host.profile.as_ref().is_none_or(|profile| profile.labels.contains_key(PORTS_LABEL))
             && (pool.is_none() || services.iter().any(|service| service.pool() == pool))
     });
-    hosts.collect()
+    hosts.map(|(id, _)| id).collect()
 }
 
 /// Returns a warning for each host that may serve the stack and on which a change has no effect yet.
 fn describe_missed_hosts(view: &View, stack: &str) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (id, host) in serving_hosts(view, stack) {
+    for id in serving_hosts(view, stack) {
         let name = view.node_name(id);
         if !view.members().holds_claims(id) {
             warnings.push(format!(
                 "{name} is not reachable, and gets this change only when it returns"
             ));
-        } else if host
-            .profile
-            .as_ref()
-            .is_some_and(|profile| !profile.supports(Feature::MaintenancePages))
-        {
-            warnings.push(format!("{name} runs an older shoal, which shows no maintenance page"));
         }
     }
     warnings

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::record::Record;
 use membership::time::{Now, Wall};
@@ -16,7 +15,6 @@ use shoal_model::spec::schema::Mount;
 use shoal_model::spec::volumes::{VolumeReplication, is_writable};
 
 use crate::commands::drafter::Drafter;
-use crate::commands::require_feature;
 use crate::desired::conflict_copies::{ConflictCopyRecord, Measurements};
 use crate::desired::service_records::Hold;
 use crate::desired::services::{Service, ServiceBody, Services};
@@ -44,9 +42,6 @@ pub(super) fn check_member_group(
     }
     if !new.is_member_group {
         return Ok(Vec::new());
-    }
-    if !was_group {
-        require_feature(view, Feature::MemberGroups, &format!("a group ({LABEL})"))?;
     }
     let plain = new.plain_volumes();
     // Finds a writable, unreplicated local volume, which would not be separate for each member.
@@ -325,12 +320,6 @@ impl Drafter<'_> {
         let to = view.node_name(host);
         let awaits_primary =
             risks.has_successor() || view.awaits_primary(&service, slot_id.slot, now.wall);
-        let profile = view.members().profile(host);
-        if awaits_primary && !profile.is_some_and(|new| new.supports(Feature::PrimaryHandover)) {
-            return Err(conflict(format!(
-                "{name} is the primary, and the older shoal on {to} would start it empty before another member has taken over. Upgrade {to}, or make another member the primary first. Nothing was changed"
-            )));
-        }
         let condition = if awaits_primary { ", once another member is the primary" } else { "" };
         let kept = describe_kept_data(view, latest);
         let mut text = format!("{name} starts empty on {to}{condition}. {kept}");

@@ -13,7 +13,6 @@ mod conflict_copies;
 mod controllers;
 mod documents;
 pub(crate) mod drafter;
-mod durations;
 mod floating;
 pub(crate) mod gates;
 pub(crate) mod growth;
@@ -82,7 +81,6 @@ use crate::records::pools::require_member;
 use crate::records::queue::{Batch, Origin};
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
-use crate::tasks::own_slot::PodDeletion;
 use crate::view::View;
 use crate::volumes::{VolumeReconciler, Volumes};
 
@@ -202,9 +200,7 @@ impl Executor<'_> {
         };
         self.tasks.stop(slot, now, &Stop::Restarted, spec.stop_grace);
         self.tasks.edit(slot, SlotEdit::ForgetFailures(now.at));
-        // The pod gets a new name only if all members can tell that name.
-        let renames = self.env.view.members().lacking(Feature::RenamedPods).is_empty();
-        self.tasks.edit(slot, SlotEdit::Deleted(PodDeletion { renames }));
+        self.tasks.edit(slot, SlotEdit::Deleted);
         self.env.agenda.mark_dirty([slot.service]);
         Ok((Vec::new(), done()))
     }
@@ -340,7 +336,7 @@ impl Executor<'_> {
     }
 }
 
-/// Rejects a feature that members with an older protocol version would store but could not act on.
+/// Rejects a feature that members of the previous release would store but could not act on.
 fn require_feature(view: &View, feature: Feature, description: &str) -> Result<(), CommandError> {
     let old = view.members().lacking(feature);
     if old.is_empty() {

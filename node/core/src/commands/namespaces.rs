@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::id::{AssetId, NetworkId};
 use membership::time::Now;
 use serde_json::Value;
@@ -19,7 +18,6 @@ use shoal_model::spec::json::name_of;
 use shoal_model::spec::sharing::PRIORITIES;
 
 use crate::commands::drafter::Drafter;
-use crate::commands::require_feature;
 use crate::network::confinement::unconfined_warning;
 use crate::records::json_body;
 use crate::view::View;
@@ -146,16 +144,12 @@ impl Drafter<'_> {
     pub(super) fn add_namespace(
         &mut self,
         name: String,
-        mut allow: BTreeSet<Allowance>,
+        allow: BTreeSet<Allowance>,
         now: Now,
     ) -> Outcome {
         namespace::check_name(&name).map_err(invalid)?;
         if name == SHARED_NETWORK {
             return Err(invalid(format!("the name {name} is reserved")));
-        }
-        // An older member cannot isolate the namespace's tasks with packet rules, so the namespace starts unconfined.
-        if !self.env.view.members().lacking(Feature::Confinement).is_empty() {
-            allow.insert(Allowance::new(AllowanceKind::Unconfined, ""));
         }
         let (existing, added) = (
             &self.env.view.access().namespaces,
@@ -198,9 +192,6 @@ impl Drafter<'_> {
             let text = format!("namespace {name} has no allowance {missing}: {advice}");
             return Err(not_found(text));
         }
-        if deny.iter().any(|allowance| allowance.kind == AllowanceKind::Unconfined) {
-            require_feature(&self.env.view, Feature::Confinement, "confining a namespace")?;
-        }
         let is_replaced = |old: &Allowance| allow.iter().any(|new| set_same_limit(old, new));
         namespace.allow.retain(|allowance| !deny.contains(allowance) && !is_replaced(allowance));
         namespace.allow.extend(allow.iter().cloned());
@@ -208,7 +199,6 @@ impl Drafter<'_> {
     }
 
     pub(super) fn set_share(&mut self, name: &str, change: ShareChange, now: Now) -> Outcome {
-        require_feature(&self.env.view, Feature::Sharing, "a weight, a quota or a priority limit")?;
         let mut namespace = self.namespace(name)?.clone();
         namespace.share = namespace.share.with(change);
         if !PRIORITIES.contains(&namespace.share.max_priority)
@@ -255,12 +245,6 @@ impl Drafter<'_> {
         now: Now,
     ) -> Outcome {
         let (view, name) = (&self.env.view, &namespace.name);
-        require_feature(view, Feature::Users, "a namespace")?;
-        for allowance in added {
-            if matches!(allowance.kind, AllowanceKind::HostPorts | AllowanceKind::Metadata) {
-                require_feature(view, Feature::Confinement, &format!("the allowance {allowance}"))?;
-            }
-        }
         if namespace.allow.len() > MAX_ALLOWANCES {
             let text = format!("a namespace has at most {MAX_ALLOWANCES} allowances");
             return Err(invalid(text));

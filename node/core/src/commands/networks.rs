@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use membership::feature::Feature;
 use membership::id::{NetworkId, ServiceId};
 use membership::record::{Digest, Kind, Record};
 use membership::time::Now;
@@ -19,12 +18,10 @@ use shoal_model::spec::document::DOMAIN_LABEL;
 use shoal_model::spec::networks::EndpointAllocation;
 use shoal_model::spec::networks::IngressPort;
 use shoal_model::spec::objects::NetworkSpec;
-use shoal_model::subnet::BlockLayout;
 
 use crate::commands::drafter::Drafter;
 use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::ranges::{choose_subnet, range_for_ingress};
-use crate::commands::require_feature;
 use crate::desired::attached::endpoint_id;
 use crate::desired::networks::{INGRESS, NetworkBody};
 use crate::network::networking::Networking;
@@ -34,8 +31,6 @@ use crate::view::View;
 const MAX_SPEC_BYTES: usize = 64 * 1024;
 /// Maximum length of a network name, in bytes.
 const MAX_NAME_BYTES: usize = 63;
-/// Older members cannot read a service that is attached to more networks than this.
-const LEGACY_MAX_NETWORKS: usize = 12;
 
 impl Drafter<'_> {
     pub(crate) fn create_network(&mut self, spec: Value, now: Now) -> Outcome {
@@ -77,13 +72,6 @@ impl Drafter<'_> {
         if !matches!(driver, "" | "overlay") {
             warnings
                 .push(format!("it is an overlay network (the plugin '{driver}' needs a manager)"));
-        }
-        if BlockLayout::of(subnet).is_some_and(BlockLayout::is_tiny) {
-            require_feature(
-                &self.env.view,
-                Feature::TinySubnets,
-                "a subnet that is smaller than a /26",
-            )?;
         }
         let created = self.store.stamp(self.env, self.peers, now);
         let (view, requested) = (&self.env.view, encryption::requested(&fields));
@@ -222,13 +210,6 @@ pub(crate) fn allocate_endpoint(
     spec: &mut ServiceSpec,
     before: &EndpointAllocation,
 ) -> Result<EndpointAllocation, CommandError> {
-    if spec.ingress_ports.iter().any(|port| port.protocol == Protocol::Sctp) {
-        require_feature(view, Feature::SctpIngress, "an SCTP ingress port")?;
-    }
-    if spec.networks.len() > LEGACY_MAX_NETWORKS {
-        let feature = format!("a service on more than {LEGACY_MAX_NETWORKS} networks");
-        require_feature(view, Feature::ManyNetworks, &feature)?;
-    }
     let mut addresses = BTreeMap::new();
     let local = view.networks().engine_local();
     for attachment in spec.networks.iter().filter(|one| !local.contains_key(&one.network)) {

@@ -1,18 +1,15 @@
 //! Commands that change notification targets, their logs, and silences.
 
-use membership::feature::Feature;
 use membership::record::{Key, Record};
 use membership::time::{Millis, Now, Wall};
 use rand::RngExt;
 use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid, not_found};
 use shoal_model::io::notifications::{
-    DeliveryLog, MessageFormat, NotificationChange, NotificationSettings, NotificationTarget,
-    Silence,
+    DeliveryLog, NotificationChange, NotificationSettings, NotificationTarget, Silence,
 };
 
 use crate::certificates::status::list_certificates;
 use crate::commands::drafter::Drafter;
-use crate::commands::require_feature;
 use crate::desired::notifications::{
     decode_target, log_key, read_log, read_silences, read_targets, silence_key, target_key,
 };
@@ -92,14 +89,8 @@ fn check_new_target(
     deploys: bool,
 ) -> Result<(), CommandError> {
     settings.check().map_err(invalid)?;
-    if settings.format == MessageFormat::Telegram {
-        require_feature(view, Feature::ExtendedNotifications, "Telegram")?;
-    }
-    if deploys {
-        if settings.heartbeat_secs.is_some() {
-            return Err(invalid("a heartbeat has no messages, so it cannot announce deploys"));
-        }
-        require_feature(view, Feature::ExtendedNotifications, "announcing deploys")?;
+    if deploys && settings.heartbeat_secs.is_some() {
+        return Err(invalid("a heartbeat has no messages, so it cannot announce deploys"));
     }
     if let Some(name) = &settings.namespace
         && view.access().namespaces.get(name).is_none()

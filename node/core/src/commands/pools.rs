@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::record::Kind;
 use membership::time::Now;
@@ -11,7 +10,6 @@ use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::pool::{POOL_LABEL, check_name};
 
 use crate::commands::drafter::Drafter;
-use crate::commands::require_feature;
 use crate::desired::services::Service;
 use crate::records::json_body;
 use crate::view::View;
@@ -29,7 +27,6 @@ impl Drafter<'_> {
         now: Now,
     ) -> Outcome {
         let view = &self.env.view;
-        require_feature(view, Feature::Pools, "a restricted host")?;
         check_name(&pool).map_err(invalid)?;
         if let Some(known) = view.members().get(id) {
             // The host may repeat a join that failed after its admission.
@@ -51,7 +48,7 @@ impl Drafter<'_> {
             name,
             addr,
             since_ms: now.wall.0,
-            // A member that was downgraded must not count it as a voter.
+            // A restricted host has no vote.
             learner: true,
             moved_to: None,
             fingerprint: None,
@@ -83,13 +80,12 @@ pub(super) fn accept_pool(
         return Err(invalid(text));
     }
     let mut warnings = Vec::new();
-    if let Some(pool) = pool {
-        require_feature(view, Feature::Pools, &format!("the label {POOL_LABEL}"))?;
-        if !view.restricted_hosts().any(|(_, own)| own == pool) {
-            warnings.push(format!(
-                "pool {pool} has no hosts, so no task starts: `shoal token --pool {pool}` adds one"
-            ));
-        }
+    if let Some(pool) = pool
+        && !view.restricted_hosts().any(|(_, own)| own == pool)
+    {
+        warnings.push(format!(
+            "pool {pool} has no hosts, so no task starts: `shoal token --pool {pool}` adds one"
+        ));
     }
     for network in new.networks.iter().map(|attachment| attachment.network) {
         let Some(users) = view.attached().by_network.get(&network) else { continue };

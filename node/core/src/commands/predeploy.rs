@@ -3,7 +3,6 @@
 //! A migration that succeeds on an empty directory releases a version whose real data was never migrated. The job therefore
 //! mounts the service's own volumes, and a spec is refused if the job could not be placed where their data is.
 
-use membership::feature::Feature;
 use membership::time::Wall;
 use placement::Constraint;
 use serde_json::Value;
@@ -13,7 +12,6 @@ use shoal_model::spec::deployment::{PREDEPLOY_LABEL, PREDEPLOY_VOLUMES_LABEL};
 use shoal_model::spec::volumes::COPIES;
 
 use crate::commands::gates::{has_failed_predeploy, local_volumes, next_execution};
-use crate::commands::require_feature;
 use crate::desired::edits::{copy_template, predeploy_spec};
 use crate::desired::service_records::PredeployJob;
 use crate::desired::services::Service;
@@ -101,8 +99,5 @@ pub(super) fn check_predeploy_volumes(
         );
         return Err(invalid(text));
     }
-    if replicated.is_empty() {
-        return Ok(());
-    }
-    require_feature(view, Feature::VolumeProtection, "a predeploy job with a replicated volume")
+    Ok(())
 }

@@ -7,7 +7,6 @@
 
 use std::net::IpAddr;
 
-use membership::feature::Feature;
 use membership::id::NetworkId;
 use membership::record::{Kind, Record};
 use membership::time::Now;
@@ -144,7 +143,6 @@ pub(super) fn range_for_ingress(env: &Env, current: Subnet) -> Subnet {
     }
     let widens = current == INGRESS_SUBNET
         && !env.view.blocks().contains_key(&INGRESS)
-        && env.view.members().lacking(Feature::WideIngress).is_empty()
         && pools(&env.view).is_none()
         && !hides(WIDE_INGRESS_SUBNET)
         && overlap_risk(&routes, WIDE_INGRESS_SUBNET) <= risk

@@ -16,7 +16,7 @@ use crate::commands::floating::pause_addresses;
 use crate::commands::holds::hold_services;
 use crate::commands::notifications::pause_notifications;
 use crate::desired::confirmed_ports::ConfirmedPorts;
-use crate::desired::trust::{LATEST_ROTATION, Trust, TrustRecord};
+use crate::desired::trust::{Trust, TrustRecord};
 use crate::records::json_body;
 use crate::view::members::{Admission, AdmissionBody};
 use crate::view::project_ports::project_of;
@@ -53,11 +53,10 @@ pub fn restored_records(
     pause_targets(&mut records)?;
     pause_notifications(&mut records)?;
     pause_addresses(&mut records)?;
-    let rotation = trust.next_rotation(secret, wall.0, Some([me].into()), BTreeSet::new());
+    let rotation = trust.next_rotation(secret, wall.0, [me].into(), BTreeSet::new());
     let lineage = Lineage::read(&records).after_restore(me, wall);
     let mut registers = Registers::load(CellId(0), records);
-    let mut changes =
-        vec![(LATEST_ROTATION, json_body(&rotation)?), (Lineage::KEY, json_body(&lineage)?)];
+    let mut changes = vec![(Lineage::KEY, json_body(&lineage)?)];
     // A restore has no releases, so a project without this record would open its ports on every new host.
     for stack in projects.iter().filter(|stack| ConfirmedPorts::read(&registers, stack).is_none()) {
         changes.push(ConfirmedPorts::none(stack).write()?);

@@ -1,16 +1,13 @@
 //! Validates the priority, the affinities and the reservations of a submitted spec, and the labels that share out a host.
 
-use membership::feature::Feature;
 use membership::id::ServiceId;
 use membership::member::Resources;
-use placement::host::DEDICATED;
 use shoal_model::access::namespace::Namespace;
 use shoal_model::io::command::{CommandError, forbidden, invalid};
 use shoal_model::spec::sharing::{PRIORITY_LABEL, parse_priority};
 use shoal_model::spec::{Mode, ServiceSpec};
 
 use crate::commands::limits::peak_replicas;
-use crate::commands::require_feature;
 use crate::desired::services::Service;
 use crate::view::View;
 use crate::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL, Window};
@@ -19,12 +16,9 @@ use crate::view::ranks::{add_to, global_slots};
 use crate::view::to_placement::request;
 
 /// # Errors
-/// The priority is invalid, or an older member would ignore it.
-pub(super) fn check_sharing(view: &View, spec: &ServiceSpec) -> Result<(), CommandError> {
-    let priority = parse_priority(&spec.submitted)?;
-    if priority.is_some() || !spec.affinities.is_empty() {
-        require_feature(view, Feature::Sharing, "a priority, or a constraint on other services,")?;
-    }
+/// The priority is invalid, or a service with a replicated volume is to follow another.
+pub(super) fn check_sharing(spec: &ServiceSpec) -> Result<(), CommandError> {
+    parse_priority(&spec.submitted)?;
     if let Some(affinity) =
         spec.affinities.iter().find(|affinity| affinity.is_equality() && spec.replication.is_some())
     {
@@ -174,9 +168,8 @@ pub(super) fn check_raised_reservation(
 /// Checks the labels that an update of a node adds or changes.
 ///
 /// # Errors
-/// A value is invalid, or an older member would ignore it.
+/// A value is invalid.
 pub(super) fn check_node_labels(
-    view: &View,
     member: &MemberEntry,
     new: &NodeSettings,
 ) -> Result<(), CommandError> {
@@ -184,9 +177,6 @@ pub(super) fn check_node_labels(
         new.labels.get(name).filter(|value| member.settings.labels.get(name) != Some(value))
     };
     let invalid_label = |name: &str, reason: &str| invalid(format!("label {name}: {reason}"));
-    if changed(DEDICATED).or(changed(DRAIN_LABEL)).is_some() {
-        require_feature(view, Feature::Sharing, "a dedicated host, or a drain in turn,")?;
-    }
     if let Some(text) = changed(WINDOW_LABEL) {
         Window::parse(text).map_err(|reason| invalid_label(WINDOW_LABEL, &reason))?;
     }

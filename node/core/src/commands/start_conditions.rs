@@ -1,11 +1,9 @@
 //! Start order and schedules in service commands, and the execution that a job's spec change begins.
 
-use membership::feature::Feature;
 use membership::time::Wall;
 use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::{ServiceSpec, schedule, start_order};
 
-use crate::commands::require_feature;
 use crate::desired::services::{JobBody, Service};
 use crate::desired::start_order::Dependencies;
 use crate::view::View;
@@ -13,15 +11,13 @@ use crate::view::View;
 /// Validates the start order and the schedule of a submitted spec.
 ///
 /// # Errors
-/// A label is invalid, the dependencies form a cycle, or an older member would ignore the label.
+/// A label is invalid, or the dependencies form a cycle.
 pub(super) fn check_start_conditions(
     view: &View,
     spec: &ServiceSpec,
     wall: Wall,
 ) -> Result<(), CommandError> {
-    if !start_order::parse(&spec.submitted)?.is_empty() {
-        require_feature(view, Feature::StartOrder, &format!("the label {}", start_order::LABEL))?;
-    }
+    start_order::parse(&spec.submitted)?;
     let dependencies = Dependencies { services: view.services(), draft: Some(spec) };
     if let Some(cycle) =
         spec.after.iter().find_map(|dependency| dependencies.find_cycle(spec, dependency, |_| true))
@@ -37,7 +33,7 @@ pub(super) fn check_start_conditions(
         let text = format!("label {}: no date in the next eight years matches", schedule::LABEL);
         return Err(invalid(text));
     }
-    require_feature(view, Feature::Schedules, &format!("the label {}", schedule::LABEL))
+    Ok(())
 }
 
 /// Returns the execution of a new job. A scheduled job waits for its first tick.

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::record::{Digest, Record};
 use membership::time::Now;
 use shoal_model::access::role::Grant;
@@ -17,7 +16,6 @@ use shoal_model::io::command::{
 use shoal_model::spec::files::RedactedBytes;
 
 use crate::commands::drafter::Drafter;
-use crate::commands::require_feature;
 use crate::records::json_body;
 
 type Drafted = Result<Vec<Record>, CommandError>;
@@ -87,7 +85,6 @@ impl Drafter<'_> {
 
     fn add_user(&self, name: String, grants: BTreeSet<Grant>, issuer: Option<Digest>) -> Drafted {
         users::check_name(&name).map_err(invalid)?;
-        require_feature(&self.env.view, Feature::Users, "adding a user")?;
         if self.users().iter().any(|(_, user)| user.name.eq_ignore_ascii_case(&name)) {
             return Err(conflict(format!("user {name} already exists")));
         }
@@ -196,7 +193,6 @@ impl Drafter<'_> {
         if current.is_some() && !rotate {
             return Ok(Vec::new());
         }
-        require_feature(&self.env.view, Feature::Users, "the TLS API")?;
         let serial = current.map_or(1, |current| current.serial.saturating_add(1));
         let key = key.bytes().to_vec();
         Ok(vec![self.draft_immutable(&UserRecord::Authority { serial, certificate, key })?])
@@ -204,10 +200,7 @@ impl Drafter<'_> {
 
     fn set_unlock_key(&mut self, key: Option<RedactedBytes>, now: Now) -> Drafted {
         let body = match key {
-            Some(key) => {
-                require_feature(&self.env.view, Feature::Autolock, "autolock")?;
-                json_body(&AutolockBody { v: 1, key: key.bytes().to_vec() })?
-            }
+            Some(key) => json_body(&AutolockBody { v: 1, key: key.bytes().to_vec() })?,
             None if self.env.view.access().unlock_key.is_none() => return Ok(Vec::new()),
             None => None,
         };

@@ -1,6 +1,5 @@
 //! Commands that define and remove cluster-wide shared volumes.
 
-use membership::feature::Feature;
 use membership::id::ServiceId;
 use membership::time::Now;
 use serde_json::Value;
@@ -20,14 +19,6 @@ impl Drafter<'_> {
         if name.is_empty() {
             let text = "a shared volume needs a name, which identifies it on every host";
             return Err(invalid(text));
-        }
-        let old = self.env.view.members().lacking(Feature::Volumes);
-        if !old.is_empty() {
-            let text = format!(
-                "no volume can be shared while members run an older shoal, which would start tasks with an empty volume: upgrade {}. Nothing was created",
-                old.join(", ")
-            );
-            return Err(conflict(text));
         }
         match volumes::read(self.env.view.registers(), &name) {
             Some(existing) if existing == spec => return Ok((Vec::new(), done())),

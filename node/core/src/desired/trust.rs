@@ -13,8 +13,7 @@
 //! Concurrent rotations leave several heads, each of which a revoked host may have received. The join token is then
 //! derived from all of them.
 //!
-//! A rotation's key is the hash of its body, and it has no timestamp. The records have a kind that members since
-//! protocol 8 store and forward.
+//! A rotation's key is the hash of its body, and it has no timestamp.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use shoal_model::io::JoinPolicy;
 use shoal_model::spec::files::RedactedBytes;
 
-/// A mutable copy of the latest rotation, which is all that members older than protocol 16 read and write.
-pub(crate) const LATEST_ROTATION: Key = Key { kind: Kind::Entry, id: 0 };
+/// A mutable copy of a rotation, which is only read. Before 0.4.0 it was the only record of the token.
+const LATEST_ROTATION: Key = Key { kind: Kind::Entry, id: 0 };
 
 /// How many earlier rotations a rotation lists besides the heads. It matters only while records are missing.
 const MAX_SUPERSEDED: usize = 32;
@@ -48,7 +47,7 @@ pub(crate) struct Rotation {
     /// One more than that of any earlier rotation.
     generation: u64,
     supersedes: BTreeSet<Digest>,
-    /// `None` if older members take part, which write no approvals. The admission records then decide.
+    /// `None` in a rotation from before 0.4.0, which had no approvals. The admission records then decide.
     members: Option<BTreeSet<NodeId>>,
     revokes: BTreeSet<NodeId>,
 }
@@ -137,7 +136,7 @@ impl Trust {
         &self,
         secret: &RedactedBytes,
         since_ms: u64,
-        members: Option<BTreeSet<NodeId>>,
+        members: BTreeSet<NodeId>,
         revokes: BTreeSet<NodeId>,
     ) -> Rotation {
         let earlier = || self.heads.iter().chain(self.superseded.iter().take(MAX_SUPERSEDED));
@@ -150,7 +149,7 @@ impl Trust {
                 .max()
                 .unwrap_or(1),
             supersedes: earlier().map(Rotation::id).collect(),
-            members,
+            members: Some(members),
             revokes,
         }
     }
@@ -199,7 +198,7 @@ mod tests {
 
     fn rotate(known: &[Record], secret: u8, members: &[u128], revokes: &[u128]) -> Record {
         let (trust, secret) = (Trust::read(known.iter()), RedactedBytes::new([secret]));
-        let rotation = trust.next_rotation(&secret, 5, Some(ids(members)), ids(revokes));
+        let rotation = trust.next_rotation(&secret, 5, ids(members), ids(revokes));
         record(&TrustRecord::Rotation(rotation))
     }
 

@@ -18,7 +18,6 @@ mod stored;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
 use membership::message::Message;
@@ -111,11 +110,9 @@ impl ProvisionerState {
             }
         }
         self.members_changed_at = Some(env.view.member_state_changed_at());
-        let all_support = env.view.members().lacking(Feature::HostProvisioning).is_empty();
-        let provisioner = if all_support { provisioner(&env.view) } else { None };
-        let Some(provisioner) = provisioner else {
+        let Some(provisioner) = provisioner(&env.view) else {
             self.emit_host_lists(env, None);
-            // Keep polling: a capable member may still be in its initial sync, or others may need an upgrade.
+            // Keep polling: a capable member may still be in its initial sync.
             let capable = |known: &MemberEntry| {
                 let profile = known.profile.as_ref();
                 known.is_member() && profile.is_some_and(|p| p.labels.contains_key(LABEL))

@@ -11,6 +11,7 @@ use super::{ProvisionerState, inventory};
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
+use crate::records::rotation::draft_rotation;
 use crate::view::members::Admission;
 
 impl ProvisionerState {
@@ -31,11 +32,10 @@ impl ProvisionerState {
         if !deleted.iter().all(|(_, node)| node.is_some_and(is_revoked)) {
             let Some(token) = self.next_token.take() else { return records };
             let ids = BTreeSet::from_iter(deleted.iter().filter_map(|(_, node)| *node));
-            let Ok((rotation, _)) = store.draft_rotation(env, peers, &token, ids.clone(), now)
-            else {
+            let Ok(rotation) = draft_rotation(env, &token, ids.clone(), now) else {
                 return records;
             };
-            records.extend(rotation);
+            records.push(rotation);
             for id in ids {
                 records.extend(store.write_admission(env, peers, id, Admission::Removed, now));
             }

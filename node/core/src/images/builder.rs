@@ -13,8 +13,6 @@ pub struct BuildCandidate {
     pub id: NodeId,
     /// It is the node that the client talks to.
     pub is_me: bool,
-    /// Its version accepts builds through other nodes.
-    pub accepts_builds: bool,
     /// It takes new work, and its Docker engine responds.
     pub is_available: bool,
     pub architecture: String,
@@ -28,12 +26,8 @@ pub struct BuildCandidate {
 /// Returns `None` only if no candidate is this node.
 ///
 /// This node is always eligible, because an operator may have drained it to keep it for builds. Other hosts need its architecture.
-/// While any member is older, this node builds, because a tag could not be moved from that member to the new build.
 pub fn choose_builder(hosts: &[BuildCandidate]) -> Option<NodeId> {
     let me = hosts.iter().find(|host| host.is_me)?;
-    if hosts.iter().any(|host| !host.accepts_builds) {
-        return Some(me.id);
-    }
     let is_eligible = |host: &&BuildCandidate| {
         host.is_me || (host.is_available && host.architecture == me.architecture)
     };
@@ -53,7 +47,6 @@ mod tests {
         let mut hosts = [0, 1, 2, 3].map(|index| BuildCandidate {
             id: NodeId(index),
             is_me: index == 1,
-            accepts_builds: true,
             is_available: true,
             architecture: "x86_64".to_owned(),
             memory_bytes: 8,
@@ -112,12 +105,10 @@ mod tests {
     }
 
     #[test]
-    fn the_node_builds_if_it_is_alone_or_a_member_is_older() {
-        let chosen = choose(|hosts| {
+    fn the_node_builds_if_it_is_alone() {
+        choose(|hosts| {
             hosts[1].writes_volume = true;
-            hosts[3].accepts_builds = false;
             assert_eq!(choose_builder(&hosts[1..2]), Some(NodeId(1)));
         });
-        assert_eq!(chosen, 1);
     }
 }

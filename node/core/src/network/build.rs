@@ -10,7 +10,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use membership::fact::FactKey;
-use membership::feature::Feature;
 use membership::id::{NetworkId, NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Millis, Now};
@@ -226,13 +225,9 @@ fn config_for_peers(env: &Env, id: NetworkId) -> BTreeMap<NodeId, Peer> {
             let first = blocks.first().filter(|block| block.since.is_some());
             let gateway = first.and_then(|block| network.layout.gateway(block.index));
             let wireguard = env.view.wireguards().get(node).copied();
-            let compact_packets = member
-                .profile
-                .as_ref()
-                .is_some_and(|profile| profile.supports(Feature::CompactPackets));
             let needs_quic = env.view.needs_nat_tunnel(env.me, *node)
                 || exposure.as_ref().is_some_and(|exposure| exposure.separates(env.me, *node));
-            Some((*node, Peer { address, gateway, wireguard, compact_packets, needs_quic }))
+            Some((*node, Peer { address, gateway, wireguard, needs_quic }))
         })
         .collect()
 }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use membership::feature::Feature;
 use membership::id::{NetworkId, NodeId};
 use membership::member::Profile;
 use shoal_model::access::allowance::AllowanceKind;
@@ -128,18 +127,7 @@ pub(crate) fn unconfined_warning(name: &str) -> String {
 pub(crate) fn warnings(view: &View) -> Vec<Problem> {
     let namespaces = &view.access().namespaces;
     let unconfined = namespaces.iter().filter(|namespace| !namespace.is_confined());
-    let mut warnings =
-        Vec::from_iter(unconfined.map(|namespace| unconfined_warning(&namespace.name)));
-    let is_old = |profile: &Profile| !profile.supports(Feature::Confinement);
-    let hosts = view.members().iter().map(|(_, member)| member).filter(|member| member.belongs());
-    let old = hosts.filter(|member| member.profile.as_ref().is_some_and(is_old));
-    let old = Vec::from_iter(old.map(|member| member.name()));
-    if !old.is_empty() && namespaces.confined().next().is_some() {
-        warnings.push(format!(
-            "an older shoal does not confine the tasks of namespaces: upgrade or drain {}",
-            old.join(", ")
-        ));
-    }
+    let warnings = Vec::from_iter(unconfined.map(|namespace| unconfined_warning(&namespace.name)));
     ProblemKind::Namespace.of_cluster(warnings).chain(shadowed_alias_warnings(view)).collect()
 }
 

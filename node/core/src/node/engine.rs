@@ -1,6 +1,5 @@
 //! Dispatches container engine events and the results of runtime actions to the modules.
 
-use membership::feature::Feature;
 use membership::time::Now;
 use placement::generic::RESOURCES;
 use placement::host::{DISK_FULL, ENGINE_SLOW, HARDWARE, PLUGINS};
@@ -8,7 +7,6 @@ use shoal_model::io::runtime::{ActionId, ActionResult, ObservedContainer, Runtim
 use shoal_model::io::{Effect, Notice};
 
 use crate::node::Node;
-use crate::peers::pods::has_older_members;
 
 /// The subject of notices about engine problems.
 const ENGINE: &str = "the container engine";
@@ -17,10 +15,10 @@ const SLOW_WARNING: &str = "the container engine is slow: its tasks keep running
 
 impl Node {
     /// Removes the output of health checks if not every node may see it, because task statuses reach all of them. A
-    /// restricted host may not read other services' logs, and an older member would show the output to any client.
+    /// restricted host may not read other services' logs.
     fn withhold_check_output(&self, found: &mut [ObservedContainer]) {
         if found.iter().any(|container| container.check_output.is_some())
-            && (self.env.view.has_pools() || has_older_members(&self.env, Feature::CheckOutput))
+            && self.env.view.has_pools()
         {
             found.iter_mut().for_each(|container| container.check_output = None);
         }

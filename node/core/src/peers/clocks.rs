@@ -14,7 +14,6 @@
 
 use std::collections::BTreeMap;
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::message::Message;
 use membership::time::{ClockState, Millis, Now, Wall};
@@ -170,9 +169,11 @@ impl Peers {
     /// Sends this host's uncorrected wall time to a peer. With `asks`, the peer replies with its own.
     pub(crate) fn send_time(&self, env: &mut Env, to: NodeId, asks: bool, now: Now) {
         // A peer is sent the time only once its profile is known.
-        let Some(profile) = env.view.members().profile(to) else { return };
+        if env.view.members().profile(to).is_none() {
+            return;
+        }
         let (wall, state) = (now.wall, self.clocks.own.state);
-        let message = if state != ClockState::default() && profile.supports(Feature::ClockStates) {
+        let message = if state != ClockState::default() {
             Message::Clock { wall, state, asks }
         } else {
             Message::Time { wall, asks }

@@ -8,7 +8,6 @@
 //! unless that peer was down or is restricted. The new member syncs six times in its first 16 s.
 
 use membership::fact::FactKey;
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::{Instant, Millis};
@@ -16,7 +15,7 @@ use rand::seq::IteratorRandom;
 
 use crate::env::Env;
 use crate::peers::state::Peers;
-use crate::peers::{Connection, MAX_DIRECT_PEERS, forwards_updates, request_records, supports};
+use crate::peers::{Connection, MAX_DIRECT_PEERS, forwards_updates, request_records};
 use crate::view::View;
 
 const FIRST_INTERVAL: Millis = Millis(250);
@@ -85,9 +84,8 @@ impl Peers {
             return;
         }
         self.follow_ups = FollowUps::after(self.follow_ups.interval * 2, at);
-        let capable =
-            self.responsive().filter(|peer| supports(&env.view, *peer, Feature::IncrementalSync));
-        if let Some(peer) = capable.choose(&mut env.rng) {
+        let known = self.responsive().filter(|peer| env.view.members().profile(*peer).is_some());
+        if let Some(peer) = known.choose(&mut env.rng) {
             self.send_fact_request(env, peer, Connection::Established);
             request_records(env, peer);
         }

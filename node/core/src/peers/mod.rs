@@ -24,7 +24,6 @@ mod watching;
 use std::collections::BTreeMap;
 
 use membership::fact::{FactKey, SignedFact};
-use membership::feature::Feature;
 use membership::id::{Incarnation, NodeId};
 use membership::member::MemberState;
 use membership::message::Message;
@@ -63,7 +62,7 @@ const FACTS_PER_MESSAGE: usize = 64;
 /// Whether a peer's profile is known to describe the process at the other end of its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Connection {
-    /// The peer may have been downgraded since it published its profile.
+    /// The peer may have restarted since it published its profile.
     New,
     Established,
 }
@@ -83,10 +82,10 @@ impl Peers {
         self.send_fact_request(env, peer, connection);
     }
 
-    /// Asks a peer for the facts that differ by checksum, or for all of them if it may be too old to compare checksums.
+    /// Asks a known peer for the facts that differ by checksum, and any other for all of them.
     fn send_fact_request(&self, env: &mut Env, peer: NodeId, connection: Connection) {
         let is_known = connection == Connection::Established;
-        let request = if is_known && supports(&env.view, peer, Feature::IncrementalSync) {
+        let request = if is_known && env.view.members().profile(peer).is_some() {
             Message::Resync(
                 checksums(self.facts_shared_with(&env.view, peer)).into_iter().collect(),
             )
@@ -111,16 +110,12 @@ impl Peers {
     }
 
     /// Sends a peer the facts of all members, except those for which it has the same checksum as this node.
-    /// `protocol` is the version that the peer's request implies; its profile may not have arrived yet.
-    fn send_facts(&self, env: &mut Env, to: NodeId, theirs: &BTreeMap<NodeId, u64>, protocol: u16) {
+    fn send_facts(&self, env: &mut Env, to: NodeId, theirs: &BTreeMap<NodeId, u64>) {
         let ours = checksums(self.facts_shared_with(&env.view, to));
         // Include the peer's own facts: if it was restored from an old disk, it may not know that it published them.
         let differs = |fact: &&SignedFact| ours.get(&fact.owner) != theirs.get(&fact.owner);
         let facts = self.facts_shared_with(&env.view, to).filter(differs);
-        let is_readable = |fact: &&SignedFact| {
-            fact.key.since_protocol() <= protocol || peer_supports(&env.view, to, fact)
-        };
-        let facts: Vec<SignedFact> = facts.filter(is_readable).cloned().collect();
+        let facts: Vec<SignedFact> = facts.cloned().collect();
         let count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
         for part in facts.chunks(FACTS_PER_MESSAGE) {
             env.send(to, Message::Facts(part.to_vec()));
@@ -234,8 +229,7 @@ impl Peers {
         for peer in self.sample_targets(env, only_sender, fanout) {
             for part in facts.chunks(FACTS_PER_MESSAGE) {
                 let part = part.iter().filter(|(from, _)| *from != peer).map(|(_, fact)| fact);
-                let part: Vec<SignedFact> =
-                    part.filter(|fact| peer_supports(&env.view, peer, fact)).cloned().collect();
+                let part: Vec<SignedFact> = part.cloned().collect();
                 if !part.is_empty() {
                     env.send(peer, Message::Facts(part));
                 }
@@ -379,10 +373,10 @@ impl Peers {
                 return changed;
             }
             Message::Hello { want_facts: false } => {}
-            Message::Hello { want_facts: true } => self.send_facts(env, from, &BTreeMap::new(), 1),
+            Message::Hello { want_facts: true } => self.send_facts(env, from, &BTreeMap::new()),
             Message::Resync(theirs) => {
                 let theirs = theirs.into_iter().collect();
-                self.send_facts(env, from, &theirs, Feature::IncrementalSync.since());
+                self.send_facts(env, from, &theirs);
                 request_missed_facts(env, from, &theirs);
             }
             Message::Watch { target } => {
@@ -393,7 +387,7 @@ impl Peers {
             }
             Message::Welcome { facts } => {
                 self.initial_sync.on_announced(from, facts);
-                // The peer's profile was among the facts, so its protocol version is now known.
+                // The peer's profile was among the facts, so it can now be sent the time.
                 self.send_time(env, from, true, now);
             }
             Message::Time { wall, asks } => {
@@ -443,19 +437,6 @@ fn request_records(env: &mut Env, peer: NodeId) {
 /// Whether the cluster is too large for an update to be sent directly to every member.
 pub(crate) fn forwards_updates(view: &View) -> bool {
     view.members().count() > MAX_DIRECT_PEERS + 1
-}
-
-fn supports(view: &View, peer: NodeId, feature: Feature) -> bool {
-    let profile = view.members().profile(peer);
-    profile.is_some_and(|profile| profile.supports(feature))
-}
-
-/// Whether a peer's protocol version supports a fact. An older peer could not decode the message that contains it.
-/// The peer receives skipped facts by gossip after it is upgraded.
-fn peer_supports(view: &View, peer: NodeId, fact: &SignedFact) -> bool {
-    let needed = fact.key.since_protocol();
-    let profile = view.members().profile(peer);
-    needed == 1 || profile.is_some_and(|profile| profile.protocol_version >= needed)
 }
 
 /// Sends an observer the latest fact of each member that it reports down under an old incarnation. If a member dies

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 
 use membership::detector::Timing;
 use membership::fact::FactKey;
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::Fingerprint;
 use membership::message::Message;
@@ -18,7 +17,6 @@ use shoal_model::io::paths::{LocalPaths, MAX_OBSTACLES, Obstacle, PathInfo, Path
 
 use crate::env::Env;
 use crate::peers::state::Peers;
-use crate::peers::supports;
 use crate::view::members::MemberEntry;
 use crate::view::paths::UNREACHABLE_AFTER;
 
@@ -161,12 +159,10 @@ impl Peers {
     /// on the connection.
     pub(crate) fn send_grant(&self, env: &mut Env, to: NodeId, seq: u64, volumes: Vec<u128>) {
         let message = match self.fingerprint() {
-            Some(fingerprint) if supports(&env.view, to, Feature::Relays) => {
-                Message::LentBy { seq, volumes, fingerprint }
-            }
-            // An older member could not tell this grant from the original's.
-            fingerprint if env.view.is_other_host(env.me, fingerprint) => return,
-            _ => Message::Lent { seq, volumes },
+            Some(fingerprint) => Message::LentBy { seq, volumes, fingerprint },
+            // Without a fingerprint, the receiver could not tell this grant from the original's.
+            None if env.view.is_other_host(env.me, None) => return,
+            None => Message::Lent { seq, volumes },
         };
         env.send(to, message);
     }

@@ -1,9 +1,8 @@
 //! Publishes the container statuses of this node's pods.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use membership::fact::{FactKey, SignedFact};
-use membership::feature::Feature;
 use membership::id::ServiceId;
 use membership::wire;
 use shoal_model::io::pod::{PodPart, PodStatus};
@@ -17,8 +16,6 @@ use crate::tasks::Tasks;
 pub(super) struct PodFacts {
     /// The numbers of the facts into which each service's published statuses are split.
     parts: BTreeMap<ServiceId, Vec<u16>>,
-    /// The services whose statuses wait for the upgrade of a member, which would get them by gossip and reject them.
-    withheld: BTreeSet<ServiceId>,
 }
 
 impl Peers {
@@ -34,11 +31,6 @@ impl Peers {
             env.view.set_pods(env.me, service, 0, pods.clone());
         }
         let before = self.pods.parts.remove(&service).unwrap_or_default();
-        if before.is_empty() && !pods.is_empty() && has_older_members(env, Feature::Pods) {
-            self.pods.withheld.insert(service);
-            return;
-        }
-        self.pods.withheld.remove(&service);
         let parts = encode_parts(pods);
         for part in before.into_iter().filter(|part| !parts.contains_key(part)) {
             facts.extend(self.facts.publish(FactKey::Pods { service, part }, None));
@@ -48,28 +40,6 @@ impl Peers {
             facts.extend(self.facts.publish(FactKey::Pods { service, part }, Some(bytes)));
         }
     }
-
-    pub(super) fn publish_withheld_pods(
-        &mut self,
-        env: &mut Env,
-        tasks: &Tasks,
-        facts: &mut Vec<SignedFact>,
-    ) {
-        if !self.pods.withheld.is_empty() && !has_older_members(env, Feature::Pods) {
-            for service in std::mem::take(&mut self.pods.withheld) {
-                self.publish_pods(env, tasks, service, facts);
-            }
-        }
-    }
-}
-
-/// A member whose profile has not arrived yet may be older too, unless it is down.
-pub(crate) fn has_older_members(env: &Env, feature: Feature) -> bool {
-    env.view.members().iter().any(|(_, member)| {
-        let profile = member.profile.as_ref();
-        member.is_member()
-            && profile.map_or(member.state.holds_claims(), |profile| !profile.supports(feature))
-    })
 }
 
 /// Uses the parts of the claims, and moves the pods that do not fit into parts with the highest numbers. A pod that is too

@@ -136,7 +136,6 @@ impl Peers {
                 facts.push(fact);
             }
         }
-        self.publish_withheld_pods(env, tasks, &mut facts);
         self.push_facts_after(env, relayed, facts);
     }
 

@@ -13,7 +13,7 @@ use shoal_model::io::{Effect, PoolPolicy};
 
 use crate::env::Env;
 use crate::peers::state::Peers;
-use crate::peers::{Connection, FACTS_PER_MESSAGE, FANOUT, peer_supports};
+use crate::peers::{Connection, FACTS_PER_MESSAGE, FANOUT};
 use crate::view::facts::checksums;
 
 impl Peers {
@@ -40,8 +40,7 @@ pub(super) fn push_across_pools(env: &mut Env, facts: &[SignedFact]) {
     });
     for peer in peers.map(|(id, _)| id).collect::<Vec<_>>() {
         for part in facts.chunks(FACTS_PER_MESSAGE) {
-            let part = part.iter().filter(|fact| peer_supports(&env.view, peer, fact));
-            env.send(peer, Message::Facts(part.cloned().collect()));
+            env.send(peer, Message::Facts(part.to_vec()));
         }
     }
 }

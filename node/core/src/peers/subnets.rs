@@ -1,12 +1,10 @@
 //! Publishes this host's subnets and routes.
 
 use membership::fact::FactKey;
-use membership::feature::Feature;
 use membership::wire;
 use shoal_model::io::network::subnets::HostSubnets;
 
 use crate::env::Env;
-use crate::peers::pods::has_older_members;
 use crate::peers::state::Peers;
 
 impl Peers {
@@ -18,13 +16,9 @@ impl Peers {
         env.view.set_subnets(env.me, subnets);
     }
 
-    /// Publishes the latest report once all members are known to understand it. An older one would get the fact by
-    /// gossip, and count it as forged.
+    /// Publishes the latest report, once the initial sync has ended.
     pub(crate) fn publish_subnets(&mut self, env: &mut Env) {
-        if self.unpublished_subnets.is_some()
-            && !self.in_initial_sync()
-            && !has_older_members(env, Feature::HostSubnets)
-        {
+        if self.unpublished_subnets.is_some() && !self.in_initial_sync() {
             let value = self.unpublished_subnets.take();
             self.publish_bytes(env, FactKey::Subnets, value);
         }

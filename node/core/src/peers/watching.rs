@@ -2,7 +2,6 @@
 //! down. Sends the pings and reports that this takes, and passes the suspected member to the view.
 
 use membership::detector::{WATCH_SEQ, WatchAction};
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::message::Message;
 use membership::time::Now;
@@ -10,7 +9,6 @@ use shoal_model::io::Effect;
 
 use crate::env::Env;
 use crate::peers::state::Peers;
-use crate::peers::supports;
 use crate::view::plans::MAX_JOINT_PLAN_HOSTS;
 
 impl Peers {
@@ -24,13 +22,13 @@ impl Peers {
                 WatchAction::Ping { target } => env.send(target, Message::Ping { seq: WATCH_SEQ }),
                 WatchAction::CheckPort { target } => env.out.push(Effect::ProbeHost { target }),
                 WatchAction::Alert { observer, target } => {
-                    send_if_supported(env, observer, Message::Watch { target });
+                    env.send(observer, Message::Watch { target });
                 }
                 WatchAction::Report { target, is_silent: true } if !can_check_port(env, target) => {
                 }
                 WatchAction::Report { target, is_silent } => {
                     for peer in self.connected.iter().filter(|peer| **peer != target) {
-                        send_if_supported(env, *peer, Message::Silent { target, is_silent });
+                        env.send(*peer, Message::Silent { target, is_silent });
                     }
                 }
             }
@@ -49,11 +47,5 @@ impl Peers {
 
 /// Without a port check, a member that is merely slow looks like a dead host.
 fn can_check_port(env: &Env, target: NodeId) -> bool {
-    env.view.obstacle(env.me, target).is_none() || env.view.lacks_relays(target)
-}
-
-fn send_if_supported(env: &mut Env, peer: NodeId, message: Message) {
-    if supports(&env.view, peer, Feature::EarlySuspicion) {
-        env.send(peer, message);
-    }
+    env.view.obstacle(env.me, target).is_none()
 }

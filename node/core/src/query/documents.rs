@@ -71,7 +71,7 @@ pub struct DocumentedService {
     pub stopping: BTreeSet<TaskId>,
     /// The number of consecutive failures before each claimed task.
     pub failures: BTreeMap<TaskId, u32>,
-    /// The containers of each task. Other nodes' are missing while the cluster has a member without `Feature::Pods`.
+    /// The containers of each task.
     pub pods: BTreeMap<TaskId, (NodeId, PodStatus)>,
 }
 

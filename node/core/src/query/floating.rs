@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use membership::feature::Feature;
 use membership::member::MemberState;
 use shoal_model::io::floating::{AddressInfo, Role};
 use shoal_model::io::problem::{Problem, ProblemKind, Subject};
@@ -53,9 +52,6 @@ fn describe(view: &View, spec: &AddressSpec) -> AddressInfo {
         is_paused: spec.is_paused,
         ..AddressInfo::default()
     };
-    for name in view.members().lacking(Feature::FloatingAddresses) {
-        info.ineligible.insert(name, "it runs an older shoal".to_owned());
-    }
     for (id, candidacy) in view.candidacies(address) {
         if candidacy.is_eligible() && view.members().state(id) == Some(MemberState::Down) {
             info.ineligible.insert(view.node_name(id), "it is down or unreachable".to_owned());

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Wall;
@@ -30,10 +29,6 @@ impl Node {
             let mut found = Vec::from_iter(describe_availability(view, service));
             found.extend(describe_shared_fate(view, service));
             found.extend(describe_planned_work(view, service, wall));
-            let older = view.members().lacking(Feature::MemberGroups).join(", ");
-            if !older.is_empty() {
-                found.push(format!("an older shoal does not know groups: upgrade {older}"));
-            }
             // With `Subject::Service`, the viewers of its namespace would see these too.
             let subject = Subject::Other(service.name().to_owned());
             warnings.extend(found.into_iter().map(|text| {

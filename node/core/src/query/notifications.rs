@@ -1,6 +1,5 @@
 //! Notification targets and silences, and the snapshot from which the notifier works.
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::{Now, Wall};
@@ -91,12 +90,7 @@ impl Node {
     /// The order is the same for all targets, so that only its first members need the reports of all hosts.
     fn notification_senders(&self) -> Vec<NodeId> {
         let mut senders = Vec::from_iter(self.env.view.members().iter().filter(|(_, member)| {
-            member.is_member()
-                && member.state.holds_claims()
-                && member
-                    .profile
-                    .as_ref()
-                    .is_some_and(|profile| profile.supports(Feature::Notifications))
+            member.is_member() && member.state.holds_claims() && member.profile.is_some()
         }));
         senders.sort_by_key(|(id, member)| (member.state == MemberState::Unstable, *id));
         senders.into_iter().map(|(id, _)| id).collect()

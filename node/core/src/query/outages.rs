@@ -1,6 +1,5 @@
 //! Outages: hosts that are down, and services that are not running as specified.
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Now, Wall};
@@ -93,14 +92,7 @@ impl Node {
         if service.origin.is_some() {
             return None;
         }
-        let mut outage =
-            Problem::of_service(ProblemKind::Held, service.name(), service.describe_hold()?);
-        let older = self.env.view.members().lacking(Feature::VolumeProtection);
-        if !older.is_empty() {
-            outage.remedy =
-                Some(format!("An older shoal ignores the hold: upgrade {}", older.join(", ")));
-        }
-        Some(outage)
+        Some(Problem::of_service(ProblemKind::Held, service.name(), service.describe_hold()?))
     }
 
     /// Describes the missing or crashing replicas of a service. `None` if all run, or if some run and the others are

@@ -5,7 +5,7 @@ mod confirmation;
 mod future;
 pub(crate) mod pools;
 pub(crate) mod queue;
-mod rotation;
+pub(crate) mod rotation;
 mod solo;
 mod unstored;
 pub(crate) mod voters;
@@ -335,7 +335,7 @@ impl Records {
         }
     }
 
-    /// Rewrites overwritten removals for members of older versions, which consider only the winning record. All nodes
+    /// Rewrites overwritten removals, because the join policy and restricted hosts see only the winning record. All nodes
     /// write the same body, so these writes do not conflict.
     pub(crate) fn restore_removals(&mut self, env: &mut Env, peers: &Peers, now: Now) {
         if self.writes.busy() {

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::message::Message;
 use membership::time::{Instant, Millis};
@@ -48,16 +47,10 @@ impl Records {
         if self.voter_list.received.as_ref().is_some_and(is_complete) {
             return true;
         }
-        let supports_list =
-            |id: &NodeId| members.profile(*id).map(|profile| profile.supports(Feature::VoterList));
         let can_answer =
             |id: &NodeId| is_founding || members.get(*id).is_some_and(MemberEntry::is_voter);
-        let sources = Vec::from_iter(peers.connected().iter().copied().filter(can_answer));
-        // Older members cannot respond.
-        if !sources.is_empty() && sources.iter().all(|id| supports_list(id) == Some(false)) {
-            return true;
-        }
-        let asked = sources.into_iter().filter(|id| supports_list(id) == Some(true));
+        let sources = peers.connected().iter().copied().filter(can_answer);
+        let asked = sources.filter(|id| members.profile(*id).is_some());
         let asked = Vec::from_iter(asked.take(MAX_ASKED));
         if !asked.is_empty() && at >= self.voter_list.next_request {
             self.voter_list.next_request = at + REQUEST_INTERVAL;

@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use placement::{Holder, next_pull};
 use shoal_model::slot::{Slot, SlotGaps};
@@ -36,16 +35,11 @@ pub(super) struct BusySlots<'a> {
 
 impl<'a> BusySlots<'a> {
     /// `activity` has the CPU use or the reported load of each slot.
-    pub(super) fn of(view: &View, spec: &'a ServiceSpec, activity: &BTreeMap<u32, u64>) -> Self {
-        let mut members =
-            view.members().iter().map(|(_, member)| member).filter(|member| member.is_member());
-        let is_supported = members.all(|member| {
-            member.profile.as_ref().is_some_and(|profile| profile.supports(Feature::SlotGaps))
-        });
+    pub(super) fn of(spec: &'a ServiceSpec, activity: &BTreeMap<u32, u64>) -> Self {
         // A volume may be named after its slot, and a removed slot's data would be out of use.
         let has_data =
             !spec.local_volumes.is_empty() || spec.submitted.task_template.has_templated_mounts();
-        Self::new(spec, activity, is_supported && !has_data)
+        Self::new(spec, activity, !has_data)
     }
 
     fn new(spec: &'a ServiceSpec, activity: &BTreeMap<u32, u64>, allows_gaps: bool) -> Self {

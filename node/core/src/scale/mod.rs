@@ -17,7 +17,6 @@ mod policy;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::message::{Activity, Message, Reading};
 use membership::record::{Key, Kind};
@@ -182,9 +181,7 @@ impl Scaling {
         self.request_totals.retain(|id, _| self.services.contains(id));
         let mut by_coordinator: BTreeMap<NodeId, Vec<Reading>> = BTreeMap::new();
         for reading in readings.into_values() {
-            if let Some(coordinator) =
-                env.view.members().coordinator(reading.service, Some(Feature::Autoscaling))
-            {
+            if let Some(coordinator) = env.view.members().coordinator(reading.service) {
                 by_coordinator.entry(coordinator).or_default().push(reading);
             }
         }
@@ -248,9 +245,7 @@ impl Scaling {
         // The tasks are ordered by service.
         for replicas in activity.chunk_by(|one, next| one.service == next.service) {
             let members = env.view.members();
-            let Some(coordinator) =
-                members.coordinator(replicas[0].service, Some(Feature::Autoscaling))
-            else {
+            let Some(coordinator) = members.coordinator(replicas[0].service) else {
                 continue;
             };
             if coordinator == env.me {
@@ -275,15 +270,14 @@ impl Scaling {
     fn share_activity(&mut self, env: &mut Env, id: ServiceId, now: Now) {
         let Some(spec) = env.view.services().active_spec(id) else { return };
         let mut levels = self.levels(id, spec, now);
-        let busy = BusySlots::of(&env.view, spec, &levels);
-        let target =
-            if env.view.members().coordinator(id, Some(Feature::Autoscaling)) == Some(env.me) {
-                busy.rebalancing_target(&env.view, id)
-            } else {
-                // The coordinator passes activity on only to the target of the next move, so a node that has some takes
-                // itself for that target.
-                (!levels.is_empty()).then_some(env.me)
-            };
+        let busy = BusySlots::of(spec, &levels);
+        let target = if env.view.members().coordinator(id) == Some(env.me) {
+            busy.rebalancing_target(&env.view, id)
+        } else {
+            // The coordinator passes activity on only to the target of the next move, so a node that has some takes
+            // itself for that target.
+            (!levels.is_empty()).then_some(env.me)
+        };
         let Some(target) = target else { return };
         if target == env.me {
             self.pullable.insert(id, busy.pinned);
@@ -324,9 +318,7 @@ impl Scaling {
         id: ServiceId,
         now: Now,
     ) {
-        if peers.in_initial_sync()
-            || env.view.members().coordinator(id, Some(Feature::Autoscaling)) != Some(env.me)
-        {
+        if peers.in_initial_sync() || env.view.members().coordinator(id) != Some(env.me) {
             self.node_readings.remove(&id);
             self.policies.remove(&id);
             self.activity.remove(&id);
@@ -337,7 +329,7 @@ impl Scaling {
         let Some(scale) = spec.scale else { return };
         let ready = ready_replicas(&env.view, id);
         let failing = tasks.repeated_failures(&env.view, id, spec, now.wall).is_some();
-        let busy = BusySlots::of(&env.view, spec, &self.levels(id, spec, now));
+        let busy = BusySlots::of(spec, &self.levels(id, spec, now));
         let node_readings = self.node_readings.entry(id).or_default();
         node_readings.retain(|_, (at, _)| now.at.since(*at) <= READING_TTL);
         let readings = || node_readings.values().map(|(_, reading)| reading);
@@ -377,11 +369,8 @@ impl Scaling {
 }
 
 fn send_activity_to(env: &mut Env, to: NodeId, activity: &[Activity]) {
-    let profile = env.view.members().profile(to);
-    if profile.is_some_and(|profile| profile.supports(Feature::ScalingMetrics)) {
-        for part in activity.chunks(PER_MESSAGE) {
-            env.send(to, Message::Activity(part.to_vec()));
-        }
+    for part in activity.chunks(PER_MESSAGE) {
+        env.send(to, Message::Activity(part.to_vec()));
     }
 }
 

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use membership::message::Message;
 use membership::time::{Instant, Millis};
@@ -64,7 +63,7 @@ impl Slots {
 
 fn can_preload(env: &Env, host: NodeId) -> bool {
     // Restricted hosts neither send nor receive the request.
-    env.view.members().profile(host).is_some_and(|profile| profile.supports(Feature::ImagePreloads))
+    env.view.members().profile(host).is_some()
         && env.view.pool_of(host).is_none()
         && env.view.own_pool().is_none()
 }

@@ -91,7 +91,7 @@ impl Reconciler<'_> {
         let mut claims = slots.flat_map(|slot_id| view.claims().on(slot_id));
         let is_claimed = claims.any(|(node, _)| view.members().holds_claims(*node));
         if is_claimed
-            || view.members().coordinator(service, None) != Some(self.env.me)
+            || view.members().coordinator(service) != Some(self.env.me)
             || !self.store.ensure_caught_up(self.env, self.peers, pass.now)
         {
             return None;

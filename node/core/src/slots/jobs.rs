@@ -278,8 +278,7 @@ pub(crate) fn has_restricted_completions(service: &Service) -> bool {
 
 /// The completions that restricted hosts claim, if this node is the service's coordinator.
 fn restricted_completions(env: &Env, service: &Service, spec: &ServiceSpec) -> Vec<EndedTask> {
-    if service.pool().is_none() || env.view.members().coordinator(service.id, None) != Some(env.me)
-    {
+    if service.pool().is_none() || env.view.members().coordinator(service.id) != Some(env.me) {
         return Vec::new();
     }
     let slots = env.view.claims().slots(service.id).map(|(slot, _)| slot);

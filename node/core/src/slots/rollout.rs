@@ -417,7 +417,7 @@ impl Reconciler<'_> {
         if !service.needs_coordinator() && !is_missing {
             return None;
         }
-        if self.env.view.members().coordinator(service.id, None) != Some(self.env.me)
+        if self.env.view.members().coordinator(service.id) != Some(self.env.me)
             || self.peers.in_initial_sync()
         {
             return None;

@@ -3,7 +3,6 @@
 //! Every node watches for a tick that is due and not recorded, and the job's coordinator records it. If the coordinator
 //! dies first, the tick stays due until the next coordinator handles it.
 
-use membership::feature::Feature;
 use membership::id::ServiceId;
 use membership::time::{ClockState, Instant, Millis, Now, Wall};
 use shoal_model::slot::TaskState;
@@ -82,7 +81,7 @@ impl Reconciler<'_> {
         let Some(spec) = service.active() else { return };
         let key = TickRecord::key(service.id);
         // A tick record that is still waiting for the disk would otherwise be written twice.
-        if self.env.view.members().coordinator(service.id, None) != Some(self.env.me)
+        if self.env.view.members().coordinator(service.id) != Some(self.env.me)
             || self.store.has_pending(key.kind, &(key.id..=key.id))
         {
             return;
@@ -132,15 +131,13 @@ impl Reconciler<'_> {
                 *run = None;
             }
         }
-        // An older member does not know the derived services, and would lose them from the record.
-        let may_overlap = view.members().lacking(Feature::Controllers).is_empty();
         // `vacancy` is a free place in `overlaps`, for a run that overlaps with the next one.
         let (is_running, vacancy) = match rules.concurrency {
             Concurrency::Replace => (false, None),
-            Concurrency::Allow if may_overlap => {
+            Concurrency::Allow => {
                 (view.is_executing(service), overlaps.iter().position(Option::is_none))
             }
-            Concurrency::Allow | Concurrency::Forbid => (self.has_active_run(service), None),
+            Concurrency::Forbid => (self.has_active_run(service), None),
         };
         let ticks = state.advance_cron(rules, wall, is_running, overlaps, vacancy);
         if rules.is_too_late(Wall(ticks.handled_ms), wall) {

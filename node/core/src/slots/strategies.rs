@@ -102,7 +102,7 @@ impl Reconciler<'_> {
     pub(super) fn awaits_deletion(&self, pass: ServicePass, slot_id: SlotId) -> bool {
         let Some(fallback) = pass.service.fallback.as_deref() else { return false };
         let own_slot = self.tasks.slots().get(&slot_id);
-        if own_slot.is_some_and(|own_slot| own_slot.deletion.is_some())
+        if own_slot.is_some_and(|own_slot| own_slot.is_deleted)
             || !can_start(&self.env.view, self.peers, fallback)
         {
             return false;

@@ -17,7 +17,6 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use membership::message::Message;
 use membership::time::{Instant, Millis, Now};
@@ -146,11 +145,8 @@ impl Reconciler<'_> {
             let request = TurnRequest { round, until, grants: BTreeSet::new() };
             self.slots.turn_requests.insert(slot_id, request);
             for (_, host) in members {
-                let profile = self.env.view.members().profile(host);
-                if profile.is_some_and(|profile| profile.supports(Feature::MemberGroups)) {
-                    let service = slot_id.service;
-                    self.env.send(host, Message::RequestTurn { service, slot, round });
-                }
+                let service = slot_id.service;
+                self.env.send(host, Message::RequestTurn { service, slot, round });
             }
         }
     }

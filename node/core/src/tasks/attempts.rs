@@ -36,9 +36,7 @@ impl Tasks {
         let Some(own) = self.slots.get_mut(&slot_id) else { return };
         let mut id = TaskId(rng.random());
         let spec = service.active();
-        if own.deletion.take().is_some_and(|deletion| deletion.renames)
-            && spec.is_some_and(|spec| spec.is_deployment())
-        {
+        if std::mem::take(&mut own.is_deleted) && spec.is_some_and(|spec| spec.is_deployment()) {
             id = renamed_id(id);
         }
         // The service has pods if it was translated from a Kubernetes object, its document. The version that a slot

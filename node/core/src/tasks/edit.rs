@@ -7,7 +7,7 @@ use shoal_model::reason::{Reason, Remark, Stop, Wait};
 use shoal_model::slot::{SlotId, TaskState, TaskStatus, short_reason};
 
 use crate::tasks::Tasks;
-use crate::tasks::own_slot::{LingeringClaim, PodDeletion, Stage, StoppingTask, TaskRun};
+use crate::tasks::own_slot::{LingeringClaim, Stage, StoppingTask, TaskRun};
 
 /// A change to an owned slot that does not itself start or stop anything.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,8 @@ pub(crate) enum SlotEdit {
     ForgetFailures(Instant),
     /// Sets the number of consecutive failed attempts.
     Failures(u32),
-    Deleted(PodDeletion),
+    /// Notes that an operator has deleted the slot's pod.
+    Deleted,
     /// Shows in the claim that the last attempt, which was stopped, is gone.
     ConfirmStop,
     /// Lets no attempt start before this time.
@@ -63,7 +64,7 @@ impl Tasks {
         match edit {
             SlotEdit::Reopen => (own.outcome, own.failures) = (None, 0),
             SlotEdit::PromoteNext => {
-                (own.run, own.deletion) = (own.next.take().map(queued), None);
+                (own.run, own.is_deleted) = (own.next.take().map(queued), false);
                 self.changed.insert(slot_id.service);
             }
             SlotEdit::QueueNext => own.next = own.next.take().map(queued),
@@ -73,7 +74,7 @@ impl Tasks {
                 own.not_before = at;
             }
             SlotEdit::Failures(failures) => own.failures = failures,
-            SlotEdit::Deleted(deletion) => own.deletion = Some(deletion),
+            SlotEdit::Deleted => own.is_deleted = true,
             SlotEdit::ConfirmStop => {
                 own.last.iter_mut().for_each(|last| last.state = TaskState::Shutdown);
                 self.changed.insert(slot_id.service);

@@ -162,13 +162,6 @@ impl TaskRun {
     }
 }
 
-/// An operator's deletion of a slot's pod.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PodDeletion {
-    /// Whether all members can tell the new name of a Deployment's pod.
-    pub renames: bool,
-}
-
 /// A slot that this node claims.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnSlot {
@@ -213,7 +206,7 @@ pub(crate) struct OwnSlot {
     /// slot again since, so the next attempt uses a new epoch.
     pub recovered: bool,
     /// Set from the deletion of its pod until the next attempt.
-    pub deletion: Option<PodDeletion>,
+    pub is_deleted: bool,
     /// Whether its replicated volume is not writable here yet, which blocks the start.
     pub awaits_volume: bool,
     /// For jobs: no task starts before this time, so that a better concurrent claim can arrive.

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use membership::feature::Feature;
 use membership::id::{NodeId, TaskId};
 use membership::message::Message;
 use membership::time::{Instant, Millis};
@@ -123,10 +122,9 @@ impl DrainReporter {
             busy.sort_unstable();
             busy.dedup();
             busy.truncate(MAX_REPORTED);
-            let profile = env.view.members().get(owner).and_then(|member| member.profile.as_ref());
             if owner == env.me {
                 tasks.on_open_requests(env.view.services(), owner, &busy, at);
-            } else if profile.is_some_and(|profile| profile.supports(Feature::ExtendedIngress)) {
+            } else {
                 env.send(owner, Message::OpenRequests(busy));
             }
         }

@@ -83,8 +83,7 @@ impl Traffic {
                 index.scaling_to_zero.contains(id) && (has_changed || route.in_flight > 0);
             let has_canary =
                 index.with_canary.contains(id) && route.stable.requests + route.canary.requests > 0;
-            let coordinator =
-                (is_used || has_canary).then(|| env.view.members().coordinator(*id, None));
+            let coordinator = (is_used || has_canary).then(|| env.view.members().coordinator(*id));
             let Some(coordinator) = coordinator.flatten() else { continue };
             used_by_coordinator.entry(coordinator).or_default().extend(is_used.then_some(*id));
             let RouteCounters { release, stable, canary, .. } = *route;

@@ -63,9 +63,8 @@ impl Traffic {
         now: Now,
     ) {
         let (services, members) = (env.view.services(), env.view.members());
-        let is_own = |id: &&ServiceId| {
-            !peers.in_initial_sync() && members.coordinator(**id, None) == Some(env.me)
-        };
+        let is_own =
+            |id: &&ServiceId| !peers.in_initial_sync() && members.coordinator(**id) == Some(env.me);
         let own: BTreeSet<ServiceId> =
             services.index().scaling_to_zero.iter().filter(is_own).copied().collect();
         self.last_used.retain(|id, _| own.contains(id));

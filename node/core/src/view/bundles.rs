@@ -5,12 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use placement::{Cluster, Load, Refusal, Request, eligible};
 use shoal_model::io::problem::{Problem, ProblemKind, Subject};
 use shoal_model::slot::Slot;
-use shoal_model::spec::volume_policy::WITH;
 use shoal_model::spec::{Mode, ServiceSpec};
 
 use crate::desired::bundle_label::Anchor;
@@ -121,24 +119,17 @@ impl View {
         owners.map(|service| (service.id, self.desired_slots(service))).collect()
     }
 
-    /// Warns that the service's volumes are not yet, or not for all members, in the bundle that its label asks for.
+    /// Warns that the service's volumes are not yet in the bundle that its label asks for.
     pub(super) fn bundle_warning(&self, service: &Service) -> Option<Problem> {
         let bundle = service.bundles.values().find(|bundle| bundle.labelled.is_some())?;
-        let older = self.members().lacking(Feature::Bundles).join(", ");
-        let text = match bundle.anchor() {
-            _ if !older.is_empty() => format!(
-                "service {} has the label {WITH}, which an older shoal ignores, so its bundle cannot use these hosts: upgrade {older}",
-                service.name()
-            ),
-            Some(anchor) => format!(
-                "volume {} of service {} has not joined the bundle of {} yet, so a crash can leave them at different moments: {}",
-                bundle.name(),
-                service.name(),
-                anchor.name,
-                self.describe_join(bundle, anchor)
-            ),
-            None => return None,
-        };
+        let anchor = bundle.anchor()?;
+        let text = format!(
+            "volume {} of service {} has not joined the bundle of {} yet, so a crash can leave them at different moments: {}",
+            bundle.name(),
+            service.name(),
+            anchor.name,
+            self.describe_join(bundle, anchor)
+        );
         Some(Problem::new(ProblemKind::Storage, Subject::Service(service.name().to_owned()), text))
     }
 

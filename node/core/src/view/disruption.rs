@@ -1,6 +1,5 @@
 //! Counts the ready replicas that each disruption budget selects.
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use shoal_model::io::answers::Availability;
 use shoal_model::slot::{Slot, SlotId};
@@ -109,16 +108,10 @@ impl View {
         self.exhausted_budget(self.services.get(slot_id.service)?)
     }
 
-    /// Names the budget that holds up the drain of one of a service's hosts, or the members that ignore its budgets.
+    /// Names the budget that holds up the drain of one of a service's hosts.
     pub(crate) fn budget_warning(&self, service: &Service) -> Option<String> {
         if self.budgets_of(service).is_empty() {
             return None;
-        }
-        let older_members = self.members().lacking(Feature::Controllers).join(", ");
-        if !older_members.is_empty() {
-            return Some(format!(
-                "members that run an older shoal ignore its disruption budget: upgrade {older_members}"
-            ));
         }
         self.ready_slots(service).into_iter().find_map(|(slot_id, host)| {
             let budget = self.budget_blocking_drain(slot_id, host)?;

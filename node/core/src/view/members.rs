@@ -381,18 +381,11 @@ impl Members {
             .map(|(id, _)| id)
     }
 
-    /// The node that makes a service's rollout and scaling decisions, chosen by hash from the available members that
-    /// support the required feature.
-    pub(crate) fn coordinator(
-        &self,
-        service: ServiceId,
-        required: Option<Feature>,
-    ) -> Option<NodeId> {
+    /// The node that makes a service's rollout and scaling decisions, chosen by hash from the available members.
+    pub(crate) fn coordinator(&self, service: ServiceId) -> Option<NodeId> {
         let eligible_members = self.iter().filter(|(_, member)| {
-            let supports =
-                |profile: &Profile| required.is_none_or(|feature| profile.supports(feature));
             member.is_member()
-                && member.profile.as_ref().is_some_and(supports)
+                && member.profile.is_some()
                 && !member.in_initial_sync()
                 && matches!(member.state, MemberState::Alive | MemberState::Draining)
         });

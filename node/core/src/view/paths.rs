@@ -12,7 +12,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::{Fingerprint, MemberState};
 use membership::time::Millis;
@@ -60,14 +59,7 @@ impl View {
     /// Whether a member says that it is behind NAT, or this node has seen that it is.
     pub(crate) fn is_behind_nat(&self, id: NodeId) -> bool {
         let seen_obstacle = self.owner.and_then(|me| self.obstacle(me, id));
-        let is_seen_translated =
-            seen_obstacle == Some(Obstacle::Translated) && !self.lacks_relays(id);
-        self.network_facts.reports_nat(id) || is_seen_translated
-    }
-
-    /// An older member with several addresses may look translated, because it does not list them.
-    pub(crate) fn lacks_relays(&self, id: NodeId) -> bool {
-        self.members().profile(id).is_some_and(|profile| !profile.supports(Feature::Relays))
+        self.network_facts.reports_nat(id) || seen_obstacle == Some(Obstacle::Translated)
     }
 
     /// Whether any member is or was behind NAT. Takes time linear in the number of members.
@@ -88,11 +80,7 @@ impl View {
         else {
             return false;
         };
-        let differs = match fingerprint {
-            Some(fingerprint) => !fingerprint.matches(recorded),
-            // A member that was downgraded cannot send one.
-            None => !self.lacks_relays(id),
-        };
+        let differs = fingerprint.is_none_or(|fingerprint| !fingerprint.matches(recorded));
         // A clone may be the first host behind NAT, and its grant may arrive before its report.
         let is_indirect = self.owner.is_some_and(|me| self.obstacle(me, id).is_some());
         differs && (is_indirect || self.has_nat())
@@ -114,9 +102,6 @@ impl View {
 
     /// Whether container traffic between two hosts must take the QUIC tunnel. They agree once they have connected.
     pub(crate) fn needs_nat_tunnel(&self, me: NodeId, peer: NodeId) -> bool {
-        if self.lacks_relays(peer) {
-            return false;
-        }
         let obstacles = [self.obstacle(me, peer), self.obstacle(peer, me)];
         // Without NAT, only a pair that is connected through a relay lacks a direct path.
         if !self.network_facts.reports_nat(me) && !self.network_facts.reports_nat(peer) {
@@ -171,8 +156,6 @@ impl View {
         names.sort();
         let alternative = if pair.iter().any(|id| self.pool_of(*id).is_some()) {
             "; restricted hosts cannot use relays"
-        } else if pair.iter().any(|id| self.lacks_relays(*id)) {
-            ", or upgrade shoal on both so that they can use a relay"
         } else {
             ", or let a member that both can reach act as a relay (--relay)"
         };

@@ -27,8 +27,6 @@ impl RelayMap {
                 map.not_relaying.insert(*id);
             }
         }
-        map.not_relaying
-            .extend(view.members().iter().map(|(id, _)| id).filter(|id| view.lacks_relays(*id)));
         map
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Admissions are last-writer-wins registers, and a removed node that has not heard of its removal can write a later one, for
 //! example with a new address. The removal then survives as a conflict record, which is stored in the same write and replicated
-//! like any other. The view honours it from there. The merge order itself stays the same, because older members must agree on it.
+//! like any other. The view honours it from there.
 
 use std::net::Ipv4Addr;
 

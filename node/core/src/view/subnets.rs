@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::encryption;
@@ -31,12 +30,8 @@ impl View {
         self.subnet_reports().flat_map(|(_, report)| &report.subnets).copied().collect()
     }
 
-    /// The MTU of a new encrypted network. `None` if the default fits every member's link, or while there are older
-    /// members, which would ignore it.
+    /// The MTU of a new encrypted network. `None` if the default fits every member's link.
     pub(crate) fn encrypted_mtu(&self) -> Option<u32> {
-        if !self.members().lacking(Feature::HostSubnets).is_empty() {
-            return None;
-        }
         encryption::reduced_mtu(self.subnet_reports().filter_map(|(_, report)| report.mtu).min()?)
     }
 

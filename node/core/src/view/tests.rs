@@ -177,7 +177,7 @@ fn profile(node: u128, zone: &str, cores: u64) -> Profile {
         runtime: "docker".to_owned(),
         engine_version: String::new(),
         shoal_version: String::new(),
-        protocol_version: 1,
+        protocol_version: membership::wire::PROTOCOL_VERSION,
         placement_version: placement::PLACEMENT_VERSION,
         started: Wall(0),
     }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use placement::host::{Closed, HARDWARE};
@@ -23,9 +22,7 @@ pub(crate) fn host(id: NodeId, member: &MemberEntry) -> Option<Host> {
     let mut engine_labels = profile.labels.clone();
     if profile.runtime == PROCESS_RUNTIME {
         engine_labels.insert(RUNTIME_LABEL.to_owned(), PROCESS_RUNTIME.to_owned());
-    }
-    // These hosts will never report their hardware.
-    if profile.runtime == PROCESS_RUNTIME || !profile.supports(Feature::DeviceRequests) {
+        // Such a host never reports its hardware.
         engine_labels.insert(HARDWARE.to_owned(), String::new());
     }
     // A host's own labels cannot move it into or out of a pool.

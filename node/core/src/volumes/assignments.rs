@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Millis;
@@ -96,19 +95,11 @@ impl Volumes {
             !overwritten.contains(volume) && !self.outdated.contains(&WriterTerm::key(volume))
         });
         let promotions = BTreeMap::from_iter(promotions);
-        let (mut live_members, mut older_members) = (BTreeSet::new(), BTreeSet::new());
+        let mut live_members = BTreeSet::new();
         // A large cluster without volumes should not visit its members.
         if !promotions.is_empty() || env.view.writer_terms().with_removed().next().is_some() {
-            let members = || env.view.members().iter();
-            let live = members().filter(|(_, member)| member.state.holds_claims());
-            let older = members().filter(|(_, member)| {
-                member
-                    .profile
-                    .as_ref()
-                    .is_some_and(|profile| !profile.supports(Feature::VolumeProtection))
-            });
+            let live = env.view.members().iter().filter(|(_, member)| member.state.holds_claims());
             live_members = live.map(|(id, _)| id).collect();
-            older_members = older.map(|(id, _)| id).collect();
         }
         RoleInputs {
             terms_version: env.view.writer_terms().version(),
@@ -116,7 +107,6 @@ impl Volumes {
             me: env.me,
             is_clone: self.is_clone,
             live_members,
-            older_members,
             written,
             moving: self.moves.values().map(|planned| planned.volume.clone()).collect(),
             rechecks: self

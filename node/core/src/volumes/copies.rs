@@ -15,7 +15,6 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::{Instant, Millis, Now};
@@ -98,18 +97,12 @@ impl Volumes {
         let request = env.view.request_for_data(service.id, spec);
         let cluster = env.view.cluster();
         let bundle = service.bundle_of(slot_id.slot);
-        // An older member would take a part of a bundle over.
-        let is_too_old = |id: NodeId| {
-            let profile = env.view.members().profile(id);
-            bundle.is_some_and(|bundle| bundle.labelled.is_some())
-                && profile.is_some_and(|profile| !profile.supports(Feature::Bundles))
-        };
         let open: BTreeSet<NodeId> = cluster
             .hosts()
             .map(|host| host.id)
             .filter(|id| *id != env.me && misplaced(cluster, &request, *id).is_none())
             // `misplaced` does not reject a host that is down.
-            .filter(|id| env.view.members().holds_claims(*id) && !is_too_old(*id))
+            .filter(|id| env.view.members().holds_claims(*id))
             .collect();
         // `kubectl drain` waits for the pod, which needs a copy to move to.
         let me = env.view.members().get(env.me);

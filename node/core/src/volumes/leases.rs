@@ -23,10 +23,8 @@ mod grants;
 mod own;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeBounds;
 use std::sync::Arc;
 
-use membership::feature::Feature;
 use membership::id::{NodeId, TaskId};
 use membership::message::{Message, VolumeLeaseRequest};
 use membership::time::{Instant, Millis, Now};
@@ -448,31 +446,16 @@ impl VolumeReconciler<'_> {
             epoch: *epoch,
             has_it: own.is_renewal(*volume),
         }));
-        // Members that know no extensions get an ordinary request for every lease.
-        let older_protocols = Feature::Volumes.since()..Feature::LeaseExtensions.since();
-        self.send_request(older_protocols, seq, &requests, released);
         let ordinary_requests = self.request_extensions(requests, at);
         let granted = self.on_lease_request(self.env.me, &ordinary_requests, released, at);
         self.volumes.on_leases_granted(self.env, self.peers, self.env.me, seq, &granted);
         if !ordinary_requests.is_empty() || !released.is_empty() {
-            self.send_request(
-                Feature::LeaseExtensions.since()..,
-                seq,
-                &ordinary_requests,
-                released,
-            );
+            self.send_request(seq, &ordinary_requests, released);
         }
     }
 
-    /// Sends a request to the connected members whose protocol version is in the range.
-    fn send_request(
-        &mut self,
-        protocols: impl RangeBounds<u16>,
-        seq: u64,
-        requests: &[VolumeLeaseRequest],
-        released: &[u128],
-    ) {
-        for peer in peers_with(&self.env.view, self.peers, protocols) {
+    fn send_request(&mut self, seq: u64, requests: &[VolumeLeaseRequest], released: &[u128]) {
+        for peer in known_peers(&self.env.view, self.peers) {
             // The message calls the requested leases `wishes`, and the released ones `back`.
             let (wishes, back) = (requests.to_vec(), released.to_vec());
             self.env.send(peer, Message::Borrow { seq, wishes, back });
@@ -480,13 +463,10 @@ impl VolumeReconciler<'_> {
     }
 }
 
-/// The connected members whose protocol version is in the range.
-fn peers_with(view: &View, peers: &Peers, protocols: impl RangeBounds<u16>) -> Vec<NodeId> {
-    let speaks = |peer: &&NodeId| {
-        let profile = view.members().profile(**peer);
-        profile.is_some_and(|profile| protocols.contains(&profile.protocol_version))
-    };
-    peers.connected().iter().filter(speaks).copied().collect()
+/// The connected members whose profile has arrived.
+fn known_peers(view: &View, peers: &Peers) -> Vec<NodeId> {
+    let is_known = |peer: &NodeId| view.members().profile(*peer).is_some();
+    peers.connected().iter().copied().filter(is_known).collect()
 }
 
 /// The replicated volumes that the slot's service currently mounts.

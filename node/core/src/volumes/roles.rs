@@ -27,8 +27,6 @@ pub(super) struct RoleInputs {
     pub me: NodeId,
     pub is_clone: bool,
     pub live_members: BTreeSet<NodeId>,
-    /// The members that do not support volume protection.
-    pub older_members: BTreeSet<NodeId>,
     /// The volumes whose data must not be replaced.
     pub written: BTreeSet<String>,
     /// The first volumes of the bundles that prepare a move.
@@ -142,7 +140,6 @@ impl RoleInputs {
             }
         }
         assignment.policy = policy.unwrap_or_default();
-        assignment.older_members.clone_from(&self.older_members);
     }
 }
 

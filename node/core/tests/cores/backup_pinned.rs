@@ -219,10 +219,9 @@ fn a_restore_imports_named_volumes_and_holds_a_service_with_a_named_directory() 
 }
 
 #[test]
-fn the_labels_wait_for_the_last_upgrade() {
-    let create =
-        || Command::CreateService { spec: photos("a", &json!({ PATHS: "/index" })), auth: None };
-    let refusal = |protocol| crate::older_members::refusal(protocol, create()).unwrap();
-    assert!(refusal(19).contains("upgrade host-1"), "{}", refusal(19));
-    assert!(refusal(20).contains("no backup target applies"), "{}", refusal(20));
+fn the_labels_need_a_target() {
+    let mut host = Host::new(&with_volumes("db", &["rows"]));
+    let spec = photos("a", &json!({ PATHS: "/index" }));
+    host.command(Command::CreateService { spec, auth: None });
+    assert!(host.replies.concat().contains("no backup target applies"), "{:?}", host.replies);
 }

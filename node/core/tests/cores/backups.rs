@@ -3,9 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use membership::fact::FactKey;
-use membership::member::Profile;
-use membership::message::Message;
 use membership::record::{Digest, Kind};
 use membership::time::ClockState;
 use serde_json::{Value, json};
@@ -18,9 +15,8 @@ use shoal_model::io::backups::{
 use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::spec::files::RedactedBytes;
 
-use crate::harness::{addr, fact, id, now, profile, record, records};
+use crate::harness::{id, now, record, records};
 use crate::host::Host;
-use crate::older_members::refusal;
 
 pub(crate) const HOUR: u64 = 3_600_000;
 
@@ -298,32 +294,6 @@ fn labels_that_would_back_up_nothing_or_exceed_a_namespace_are_refused() {
     }
     host.command(Command::BackupTarget(TargetChange::Remove { name: "s3".into() }));
     assert!(problems(&host).contains("there is no backup target s3"));
-}
-
-#[test]
-fn a_target_waits_for_the_last_upgrade() {
-    assert!(refusal(16, add_target()).unwrap().contains("upgrade host-1"));
-    assert_eq!(refusal(17, add_target()), None);
-}
-
-#[test]
-fn a_lower_retention_waits_for_the_last_upgrade() {
-    let mut host = host_with_target(&json!({}));
-    let admissions = records(2, 0).into_iter().filter(|record| record.key.kind == Kind::Admission);
-    host.disk.extend(admissions.map(|record| (record.key, record)));
-    let mut host = host.restart();
-    let peer = Profile { protocol_version: 17, ..profile(1) };
-    let message = Message::Facts(vec![fact(1, FactKey::Profile, &peer)]);
-    host.feed(Input::Connected { peer: id(1), addr: addr(1) });
-    host.feed(Input::Message { from: id(1), message });
-    host.command(update(SettingsUpdate { keep: Some(1), ..SettingsUpdate::default() }));
-    for keep in ["1", "9"] {
-        host.update(|spec| spec["Labels"]["shoal.backup.keep"] = keep.into());
-    }
-    host.advance(30_000);
-    let refusals = host.replies.iter().filter(|reply| reply.contains("upgrade host-1"));
-    assert_eq!(refusals.count(), 2, "{:?}", host.replies);
-    assert_eq!(host.view().spec["Labels"]["shoal.backup.keep"], "9");
 }
 
 #[test]

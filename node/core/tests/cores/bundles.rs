@@ -44,12 +44,9 @@ fn only_services_with_the_same_key_and_standby_copies_are_joined() {
 }
 
 #[test]
-fn the_label_needs_a_valid_key_and_upgraded_members() {
+fn the_label_needs_a_valid_key() {
     let text = refusal(&mut node(None), member("db", "a/b"));
     assert!(text.contains("letters, digits"), "{text}");
-    let mut mixed = node(Some(21));
-    let text = refusal(&mut mixed, member("db", "shop"));
-    assert!(text.contains(WITH) && text.contains("older shoal"), "{text}");
 }
 
 #[test]

@@ -11,7 +11,6 @@ use shoal_model::spec::floating::Address;
 
 use crate::harness::{now, record};
 use crate::host::Host;
-use crate::older_members::refusal;
 use crate::start_requests::second_start;
 
 fn add(name: &str, allow: &[&str]) -> Command {
@@ -49,15 +48,6 @@ fn a_namespace_of_an_earlier_version_is_unconfined_until_an_admin_confines_it() 
         assert_eq!(warnings.contains("namespace shop is unconfined"), !is_confined, "{warnings}");
     }
     assert!(host.starts.is_empty(), "a task was replaced");
-}
-
-#[test]
-fn the_allowances_of_confinement_wait_for_the_last_upgrade() {
-    assert_eq!(refusal(16, add("shop", &[])), None);
-    for allowance in ["host-ports=22", "metadata"] {
-        assert!(refusal(16, add("shop", &[allowance])).unwrap().contains("upgrade host-1"));
-        assert_eq!(refusal(17, add("shop", &[allowance])), None);
-    }
 }
 
 #[test]

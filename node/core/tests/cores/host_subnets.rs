@@ -31,10 +31,6 @@ fn of_peer(seq: u64, routes: &[&str], mtu: u32) -> Input {
     Input::Fact(fact(seq, FactKey::Subnets, &report(routes, mtu)))
 }
 
-fn older_peer() -> Input {
-    Input::Fact(fact(1, FactKey::Profile, &Profile { protocol_version: 20, ..profile(1) }))
-}
-
 fn create(options: &Value) -> Command {
     Command::CreateNetwork { spec: json!({ "Name": "back", "Options": options }) }
 }
@@ -149,13 +145,10 @@ fn an_encrypted_network_stores_the_mtu_that_fits_the_smallest_link() {
     let mut inputs = links(1450);
     inputs.push(Input::Fact(fact(1, FactKey::Profile, &public)));
     assert_eq!(written(inputs, publish())["mtu"], 1280);
-
-    // An older member would ignore it.
-    assert_eq!(written(vec![older_peer(), own(&[], 1450)], encrypted())["mtu"], Value::Null);
 }
 
 #[test]
-fn the_fact_is_withheld_until_all_members_are_upgraded() {
+fn the_subnets_are_published() {
     let disk = records(2, 0).into_iter().map(|record| (record.key, record)).collect();
     let mut host = Host::boot(0, disk, Default::default(), 0, 1);
     let mut publishes = |input| {
@@ -164,7 +157,5 @@ fn the_fact_is_withheld_until_all_members_are_upgraded() {
             .iter()
             .any(|effect| matches!(effect, Effect::Publish(sent) if sent.key == FactKey::Subnets))
     };
-    assert!(!publishes(older_peer()));
-    assert!(!publishes(own(&["10.5.0.0/16"], 1500)));
-    assert!(publishes(Input::Fact(fact(2, FactKey::Profile, &profile(1)))));
+    assert!(publishes(own(&["10.5.0.0/16"], 1500)));
 }

@@ -8,7 +8,6 @@ use shoal_model::record_keys::IPV6_INGRESS;
 
 use crate::harness::{id, now};
 use crate::host::Host;
-use crate::older_members::refusal;
 
 fn without_the_record() -> Host {
     Host::new(&json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "x" } } }))
@@ -37,11 +36,4 @@ fn the_stored_record_counts_only_in_the_cluster_that_wrote_it() {
         host.disk.insert(IPV6_INGRESS, record);
         assert_eq!(host.restart().node.accepts_ipv6(), is_enabled);
     }
-}
-
-#[test]
-fn only_switching_on_waits_for_the_last_upgrade() {
-    let switch = |version, is_enabled| refusal(version, Command::SetIpv6Ingress { is_enabled });
-    assert!(switch(20, true).unwrap().contains("upgrade host-1"));
-    assert_eq!((switch(20, false), switch(21, true)), (None, None));
 }

@@ -8,7 +8,6 @@ use shoal_model::spec::schema::STACK_LABEL;
 
 use crate::harness::{SERVICE, now};
 use crate::host::Host;
-use crate::older_members::refusal;
 use crate::routes::host_with_ingress;
 
 fn show(stack: &str, message: &str) -> Command {
@@ -129,7 +128,4 @@ fn a_page_that_visitors_would_not_get_is_refused() {
     host.command(show("shop", ""));
     assert!(reply(&host).contains("serves no HTTP route"), "{}", reply(&host));
     assert!(host.node.maintenance_pages().is_empty());
-
-    let reason = refusal(20, show("shop", "")).unwrap_or_default();
-    assert!(reason.contains("upgrade host-1"), "{reason}");
 }

@@ -119,7 +119,7 @@ fn volume_without_a_term_is_not_claimed_while_the_peers_have_other_records() {
 }
 
 #[test]
-fn resync_gets_endpoints_although_the_profile_of_its_sender_is_unknown() {
+fn a_request_gets_endpoints_although_the_profile_of_its_sender_is_unknown() {
     let key = FactKey::Endpoints { service: SERVICE, part: 0 };
     let is_sent = |request: Message| {
         let mut member = Member::boot(records(3, 0), Vec::new());
@@ -130,7 +130,7 @@ fn resync_gets_endpoints_although_the_profile_of_its_sender_is_unknown() {
         member.pushed.iter().flatten().any(|fact| fact.key == key)
     };
     assert!(is_sent(Message::Resync(Vec::new())));
-    assert!(!is_sent(Message::Hello { want_facts: true }), "an older member could not decode it");
+    assert!(is_sent(Message::Hello { want_facts: true }));
 }
 
 #[test]

@@ -80,7 +80,7 @@ fn a_removal_wins_over_a_later_admission_in_either_order() {
             assert_eq!(
                 stored_state(&host),
                 Some(Admission::Removed),
-                "older members need the record itself"
+                "the join policy needs the record itself"
             );
         }
     }

@@ -1,12 +1,10 @@
 //! An update stops an old task that serves only while it is going well.
 
-use membership::fact::FactKey;
-use membership::member::Profile;
-use membership::message::Message;
 use membership::time::Millis;
 use serde_json::{Value, json};
 use shoal_model::io::Input;
-use shoal_model::io::notifications::MessageFormat;
+use shoal_model::io::command::Command;
+use shoal_model::io::notifications::{MessageFormat, NotificationChange, NotificationSettings};
 use shoal_model::io::runtime::ContainerHealth::{self, Healthy, Starting, Unhealthy, Unready};
 use shoal_model::io::runtime::{
     ActionResult, ContainerState, ObservedContainer, RuntimeAction, RuntimeEvent,
@@ -14,9 +12,8 @@ use shoal_model::io::runtime::{
 use shoal_model::reason::{Reason, Remark};
 use shoal_model::slot::{Slot, TemplateId};
 
-use crate::harness::{SERVICE, addr, fact, id, now, profile, started_container};
+use crate::harness::{SERVICE, now, started_container};
 use crate::host::Host;
-use crate::older_members::add_target;
 
 const OUTPUT: &str = "exit code 127: curl: not found";
 
@@ -243,7 +240,14 @@ fn the_progress_omits_the_failures_of_an_earlier_update_to_the_same_version() {
 #[test]
 fn the_output_of_a_check_is_in_the_status_but_not_in_alerts_or_in_the_service() {
     let mut update = Update::begin(start_first());
-    update.host.command(add_target(MessageFormat::Slack, false));
+    let settings = NotificationSettings {
+        name: "ops".into(),
+        format: MessageFormat::Slack,
+        ..NotificationSettings::default()
+    };
+    let (origin, url) = (String::new(), Default::default());
+    let add = NotificationChange::Add { settings, origin, url, deploys: false };
+    update.host.command(Command::Notification(add));
     update.set_new(1, Starting);
     assert_eq!(update.host.node.progress(SERVICE).unwrap().check_output.as_deref(), Some(OUTPUT));
     update.set_new(1, Unhealthy);
@@ -253,20 +257,6 @@ fn the_output_of_a_check_is_in_the_status_but_not_in_alerts_or_in_the_service() 
     let public =
         format!("{:?} {:?} {statuses:?}", node.alert_snapshot(now).unwrap(), update.host.view());
     assert!(public.contains("paused") && !public.contains(OUTPUT), "{public}");
-}
-
-#[test]
-fn the_output_of_a_check_is_withheld_while_a_member_is_older() {
-    for (protocol_version, is_shown) in [(21, false), (22, true)] {
-        let mut update = Update::begin(start_first());
-        let peer = Profile { protocol_version, ..profile(1) };
-        update.host.feed(Input::Connected { peer: id(1), addr: addr(1) });
-        let message = Message::Facts(vec![fact(1, FactKey::Profile, &peer)]);
-        update.host.feed(Input::Message { from: id(1), message });
-        update.set_new(1, Starting);
-        let tasks = update.host.node.tasks();
-        assert_eq!(tasks.iter().any(|task| task.check_output.is_some()), is_shown);
-    }
 }
 
 #[test]

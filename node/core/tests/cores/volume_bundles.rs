@@ -80,14 +80,15 @@ fn a_global_service_and_a_replicated_volume_are_refused_in_either_order() {
 }
 
 #[test]
-fn a_bundle_is_refused_while_a_member_is_too_old() {
-    let app = service("app", &[volume("a", Some("1")), volume("b", Some("1"))]);
-    let refusal = create(&mut node(Some(8)), app).unwrap_err().message;
-    assert!(
-        refusal.starts_with("a bundle of replicated volumes (a, b) is not supported"),
-        "{refusal}"
-    );
-    assert!(refusal.contains("upgrade host-1"), "{refusal}");
+fn the_interval_of_rounds_must_be_valid() {
+    let with_interval = |interval: &str| {
+        let mut app = service("app", &[volume("a", Some("1"))]);
+        app["Labels"] = json!({ "shoal.copies.interval": interval });
+        create(&mut node(None), app)
+    };
+    with_interval("30s").unwrap();
+    let refusal = with_interval("10m").unwrap_err().message;
+    assert!(refusal.contains("shoal.copies.max-lag"), "{refusal}");
 }
 
 #[test]

@@ -1,20 +1,17 @@
 //! Which names are ordered and served when routes request wildcard certificates.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use membership::fact::FactKey;
 use membership::member::Profile;
-use membership::message::Message;
-use membership::record::Kind;
 use membership::time::Wall;
 use serde_json::json;
-use shoal_core::{Input, Settings};
+use shoal_core::Settings;
 use shoal_model::access::AccessChange;
 use shoal_model::io::certificates::{AcmeEvent, DNS_LABEL, IssuedCertificate, LABEL};
 use shoal_model::io::command::{Command, DocumentChange};
 use shoal_model::spec::document::{Definition, Routes, StoredContent};
 use shoal_model::spec::files::RedactedBytes;
 
-use crate::harness::{addr, core_with_profile, fact, id, now, profile, records};
+use crate::harness::{core_with_profile, now, profile};
 use crate::host::Host;
 
 const WILDCARD: &str = "*.shop.example";
@@ -148,28 +145,6 @@ fn the_wildcard_of_an_ingress_is_ordered_unless_its_secret_exists() {
     issue(&mut host, "www.shop.example");
     put(&mut host, "tls", None);
     assert_eq!(names(&host), [""; 0]);
-}
-
-#[test]
-fn the_hook_is_not_used_while_an_older_member_orders_certificates() {
-    let mut host = host_with_hook("*");
-    add_route(&mut host, "www", "www.shop.example", WILDCARD);
-    let old = Profile {
-        protocol_version: 16,
-        labels: [(LABEL.to_owned(), "ca".to_owned())].into(),
-        ..profile(1)
-    };
-    host.feed(Input::Connected { peer: id(1), addr: addr(1) });
-    host.receive_records(
-        1,
-        records(2, 0).into_iter().filter(|record| record.key.kind == Kind::Admission).collect(),
-    );
-    host.feed(Input::Message {
-        from: id(1),
-        message: Message::Facts(vec![fact(1, FactKey::Profile, &old)]),
-    });
-    assert_eq!(names(&host), [WILDCARD, "www.shop.example"]);
-    assert!(errors(&host).contains("until host-1 is upgraded"), "{}", errors(&host));
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! The label that joins the replicated volumes of several services into one bundle, and the services that cannot join one.
 //!
-//! A bundle is on one host, is replicated as one state and fails over as a whole. The label needs
-//! [`Feature::Bundles`](membership::feature::Feature::Bundles) on all members.
+//! A bundle is on one host, is replicated as one state and fails over as a whole.
 
 use std::fmt;
 

@@ -131,14 +131,6 @@ impl Composition {
         self.mounted_documents().chain(self.variable_documents())
     }
 
-    pub fn has_joined_source(&self) -> bool {
-        let mut entries = self.directories.iter().flat_map(|directory| &directory.entries);
-        entries.any(|entry| matches!(entry, Entry::One { source: Source::Joined(_), .. }))
-            || self
-                .variables()
-                .any(|variable| matches!(variable, Variable::One { source: Source::Joined(_), .. }))
-    }
-
     /// The name of each document that it uses, and whether that is optional.
     pub fn documents(&self) -> impl Iterator<Item = (&str, bool)> {
         let all = self.watched_documents();

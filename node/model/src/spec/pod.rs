@@ -206,19 +206,4 @@ impl PodLayout {
         let is_sidecar = |index: usize| self.containers[index].role == Role::Sidecar;
         is_sidecar(index) && (!is_sidecar(other) || index < other.min(self.main()))
     }
-
-    /// Describes a part that would go wrong on a member that ignores the layout.
-    pub fn essential_part(&self) -> Option<&'static str> {
-        let (leading, rest) = self.containers.split_at(self.main());
-        let regular = rest.iter().filter(|container| container.role == Role::Regular).count();
-        if leading.iter().any(|container| container.role == Role::Sidecar) {
-            Some("a sidecar that starts before the main container")
-        } else if regular > 1 && self.restart != RestartCondition::Any {
-            Some("a pod with several containers that run to completion")
-        } else if !self.memory_volumes.is_empty() {
-            Some("a volume in memory that outlasts its containers")
-        } else {
-            None
-        }
-    }
 }

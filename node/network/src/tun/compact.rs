@@ -1,8 +1,7 @@
 //! The compact form of a tunnel packet, which omits the two IPv6 addresses.
 //!
 //! The connection already identifies both hosts, and the addresses cost 2% of a link's capacity. A compact packet is
-//! the original without them and with IP version 1, which distinguishes it from a complete packet. Members accept it
-//! since [`Feature::CompactPackets`](membership::feature::Feature::CompactPackets).
+//! the original without them and with IP version 1, which distinguishes it from a complete packet.
 //!
 //! A frame of 1,440 bytes then carries 1,278 bytes of TCP payload, compared with 1,448 in 1,514 between hosts. That
 //! limits the tunnel to 0.93 of the host's throughput. With complete packets, the limit is 0.91.

@@ -48,13 +48,7 @@ fn network(id: NetworkId, me: u8, backends: Vec<Backend>) -> Network {
         let address = IpAddr::from([192, 168, 77, host]);
         (
             NodeId(u128::from(host)),
-            Peer {
-                address,
-                gateway: Some(gateway(id, host)),
-                wireguard: None,
-                compact_packets: true,
-                needs_quic: false,
-            },
+            Peer { address, gateway: Some(gateway(id, host)), wireguard: None, needs_quic: false },
         )
     });
     let web = AttachedService {

@@ -113,16 +113,7 @@ impl Testbed {
                 let wireguard: Option<Wireguard> =
                     member.wireguard.as_ref().ok().map(|i| i.advertised);
                 let gateway = Some(address(other, 1));
-                (
-                    member.key.id(),
-                    Peer {
-                        address: reached,
-                        gateway,
-                        wireguard,
-                        compact_packets: other == 1,
-                        needs_quic: false,
-                    },
-                )
+                (member.key.id(), Peer { address: reached, gateway, wireguard, needs_quic: false })
             });
             let range = |third, prefix| Subnet { first: Ipv4Addr::new(10, 231, third, 0), prefix };
             let network = Network {

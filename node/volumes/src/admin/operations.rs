@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use gossip::BlobCall;
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::wire;
 use shoal_model::io::answers::MemberInfo;
@@ -16,7 +15,7 @@ use tracing::debug;
 
 use super::VolumeAdmin;
 use super::export::Purpose;
-use super::messages::{AdminFailure, FailureKind, Operation, Request, Status};
+use super::messages::{AdminFailure, Operation, Request, Status};
 use super::transfers::{ABANDONED_AFTER, CHUNK_BYTES, Event, Incoming};
 
 impl VolumeAdmin {
@@ -33,11 +32,6 @@ impl VolumeAdmin {
         }
         if !host.state.holds_claims() {
             return Err(format!("{} is unreachable", host.name).into());
-        }
-        if host.profile.as_ref().is_none_or(|profile| !profile.supports(Feature::RemoteVolumeAdmin))
-        {
-            let text = format!("{} runs an older shoal: upgrade it first", host.name);
-            return Err(FailureKind::Conflict.because(text));
         }
         Ok(self.transfers.receive(host.id, id, Request::Start { id, operation }))
     }

@@ -67,8 +67,6 @@ responses! {
     /// What a deploy needs to know to join the stack's services in a bundle.
     pub struct StackRoom {
         pub hosts: Vec<HostRoom>,
-        /// The members that do not support bundles.
-        pub older_members: Vec<String>,
     }
 
     /// A host as it would be without the stack's services that have replicated volumes.

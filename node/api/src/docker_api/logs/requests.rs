@@ -12,7 +12,6 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::Wall;
@@ -183,14 +182,8 @@ impl Collector {
         options: LogOptions,
     ) -> Result<(LogStream, StreamPermit), LogsUnavailable> {
         let is_up = host.is_me || host.state.holds_claims();
-        match &host.profile {
-            Some(profile) if !profile.supports(Feature::RequestLogs) => {
-                return Err(LogsUnavailable(
-                    "it runs an older shoal, which logs no requests".to_owned(),
-                ));
-            }
-            Some(_) if is_up => {}
-            _ => return Err(LogsUnavailable("it is down".to_owned())),
+        if !is_up || host.profile.is_none() {
+            return Err(LogsUnavailable("it is down".to_owned()));
         }
         let permit = self.api.open_stream(host.id, StreamKind::Log).map_err(LogsUnavailable)?;
         Ok((self.api.backend.request_log(host.id, self.service, options).await?, permit))

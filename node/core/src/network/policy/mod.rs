@@ -19,7 +19,6 @@ pub mod resolve;
 
 use std::sync::Arc;
 
-use membership::feature::Feature;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::network::policy::PolicyRules;
 use shoal_model::io::problem::{Problem, ProblemKind};
@@ -74,17 +73,9 @@ impl Networking {
     }
 }
 
-/// Names the members that would run a selected task unprotected, and the labels that do not work as written.
+/// Names the labels that do not work as written.
 pub(crate) fn warnings(view: &View) -> Vec<Problem> {
     let mut warnings = Vec::new();
-    let old = view.members().lacking(Feature::NetworkPolicies);
-    if !old.is_empty() && view.has_network_policies() {
-        let text = format!(
-            "an older shoal does not enforce network policies: upgrade or drain {}",
-            old.join(", ")
-        );
-        warnings.push(Problem::of_cluster(ProblemKind::Network, text));
-    }
     let labelled = view.services().index().with_allow_from.iter();
     for spec in labelled.filter_map(|id| view.services().active_spec(*id)) {
         let problems = label_problems(view, spec).into_iter();

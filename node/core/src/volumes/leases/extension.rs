@@ -10,7 +10,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::message::{Message, VolumeLeaseRequest};
 use membership::time::{Instant, Millis};
@@ -21,7 +20,7 @@ use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::tasks::Tasks;
 use crate::view::View;
-use crate::volumes::leases::peers_with;
+use crate::volumes::leases::known_peers;
 use crate::volumes::{VolumeReconciler, Volumes};
 
 #[derive(Debug, Default)]
@@ -43,7 +42,7 @@ impl Volumes {
             self.leases.extension.restart = Some(at);
             self.extend_leases(env, at);
         }
-        for peer in peers_with(&env.view, peers, Feature::LeaseExtensions.since()..) {
+        for peer in known_peers(&env.view, peers) {
             env.send(peer, Message::Restarting);
         }
     }
@@ -125,14 +124,8 @@ impl Volumes {
         writer: NodeId,
         at: Instant,
     ) -> bool {
-        let leases = &self.leases;
-        let is_cleared = if writer == env.me {
-            self.is_unused(tasks, request.volume)
-        } else {
-            let profile = env.view.members().profile(writer);
-            profile.is_some_and(|profile| !profile.supports(Feature::LeaseExtensions))
-        };
-        let is_cleared = is_cleared || leases.extension.cleared.contains(&request.volume);
+        let is_cleared = writer == env.me && self.is_unused(tasks, request.volume)
+            || self.leases.extension.cleared.contains(&request.volume);
         may_have_forgotten(env, at) && !request.has_it && !is_cleared
     }
 
@@ -165,7 +158,7 @@ impl VolumeReconciler<'_> {
             let seq = self.volumes.leases.own.register_request(until);
             let own = self.on_extension_request(self.env.me, &requests, hold, at);
             self.volumes.on_leases_granted(self.env, self.peers, self.env.me, seq, &own);
-            for peer in peers_with(&self.env.view, self.peers, Feature::LeaseExtensions.since()..) {
+            for peer in known_peers(&self.env.view, self.peers) {
                 self.env.send(peer, Message::Extend { seq, wishes: requests.clone(), hold });
             }
         }
@@ -210,7 +203,7 @@ impl VolumeReconciler<'_> {
             return;
         }
         // No request has the number 0, so the responses are ignored.
-        self.send_request(Feature::LeaseExtensions.since().., 0, &[], &released);
+        self.send_request(0, &[], &released);
     }
 }
 

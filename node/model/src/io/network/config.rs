@@ -172,8 +172,6 @@ pub struct Peer {
     pub gateway: Option<Ipv4Addr>,
     /// Its WireGuard endpoint, if its kernel supports WireGuard.
     pub wireguard: Option<Wireguard>,
-    /// Whether it accepts packets without their addresses through the QUIC tunnel.
-    pub compact_packets: bool,
     /// Whether packets take the QUIC tunnel instead of going to `address`: NAT may lie between the two hosts, or the plain
     /// packets of an unencrypted network could cross the internet.
     pub needs_quic: bool,

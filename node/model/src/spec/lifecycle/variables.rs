@@ -38,7 +38,7 @@ pub enum Source {
     },
     /// The core fills this in before the task starts.
     Task(TaskField),
-    /// Literals and fields of the task, one after another. Needs `Feature::Pods`.
+    /// Literals and fields of the task, one after another.
     Joined(Vec<Source>),
     /// The whole content of a secret or config, or one of its keys.
     #[serde(skip)]

@@ -71,51 +71,6 @@ fn options_of<'a>(kind: &str, settings: &'a BTreeMap<String, &str>) -> Vec<(&'a 
     options.collect()
 }
 
-/// Returns the labels that need [`membership::feature::Feature::ExtendedIngress`].
-pub fn extended_labels(labels: &StringMap) -> BTreeSet<&str> {
-    if !TraefikLabels::of(pairs(labels)).enabled {
-        return BTreeSet::new();
-    }
-    let is_new_name = |name: &String| is_entry_point(name) && name != "web" && name != "websecure";
-    let is_extended = |(label, value): &(&str, &str)| match label
-        .to_ascii_lowercase()
-        .splitn(5, '.')
-        .collect::<Vec<_>>()[..]
-    {
-        ["traefik", "http", "routers", _, "entrypoints"] => list(value).iter().any(is_new_name),
-        ["traefik", "http", "services", _, "loadbalancer.server.scheme"] => *value == "https",
-        ["traefik", "http", "services", _, setting] => setting.starts_with(sticky::PREFIX),
-        ["traefik", "http", "middlewares", _, setting] => {
-            setting.starts_with("buffering") || setting.contains(".ipstrategy.")
-        }
-        _ => false,
-    };
-    pairs(labels).filter(is_extended).map(|(label, _)| label).collect()
-}
-
-/// Returns the labels that need [`membership::feature::Feature::RouteAnnotations`]. Older members respond with 503.
-pub fn annotation_labels(labels: &StringMap) -> BTreeSet<&str> {
-    if !TraefikLabels::of(pairs(labels)).enabled {
-        return BTreeSet::new();
-    }
-    let is_new = |label: &&str| match label.to_ascii_lowercase().split('.').collect::<Vec<_>>()[..]
-    {
-        ["traefik", "http", "middlewares", _, "headers", "sslredirect" | "sslhost"] => true,
-        ["traefik", "http", "middlewares", _, kind, ..] => [
-            "forwardauth",
-            "errors",
-            "authrequest",
-            "passwordfile",
-            "redirect",
-            "rewrite",
-            "canary",
-        ]
-        .contains(&kind),
-        _ => false,
-    };
-    labels.keys().map(String::as_str).filter(is_new).collect()
-}
-
 /// Whether shoal ignores a setting of a Traefik service, and the same replicas get the requests nevertheless.
 pub(super) fn is_harmless(setting: &str) -> bool {
     let option = setting.strip_prefix("loadbalancer.").unwrap_or_default();
@@ -258,23 +213,5 @@ mod tests {
             let found = Vec::from_iter(objections(&all));
             assert!(found.len() == 1 && found[0].contains(expected), "{label}: {found:?}");
         }
-    }
-
-    #[test]
-    fn labels_that_older_members_misread_are_found() {
-        for (label, value, count) in [
-            ("routers.a.entrypoints", "web,websecure", 0),
-            ("routers.a.entrypoints", "https", 1),
-            ("services.a.loadbalancer.server.scheme", "h2c", 0),
-            ("services.a.loadbalancer.server.scheme", "https", 1),
-            ("services.a.loadBalancer.sticky.cookie", "true", 1),
-            ("middlewares.a.ipallowlist.ipStrategy.depth", "1", 1),
-        ] {
-            assert_eq!(extended_labels(&labels(label, value)).len(), count, "{label}={value}");
-        }
-        assert_eq!(annotation_labels(&labels("middlewares.a.forwardAuth.address", "x")).len(), 1);
-        assert!(
-            annotation_labels(&labels("middlewares.canary.redirectscheme.port", "1")).is_empty()
-        );
     }
 }
