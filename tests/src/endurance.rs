@@ -240,7 +240,7 @@ impl<'a> EnduranceTest<'a> {
 
     fn restore_and_undo(&self, from: usize) -> Result<()> {
         let host = self.bed.host(from);
-        host.shoal(["volume", "prune", "--force"])?;
+        host.shoal(["volume", "prune", "--yes"])?;
         // The archives of several volumes match only while the service is stopped.
         if self.loaded.dbms.volumes.len() > 1 {
             self.scale(0)?;

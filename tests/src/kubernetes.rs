@@ -98,7 +98,7 @@ impl Workstation {
                 "root",
                 "--address",
                 host.address(),
-                "--out",
+                "--output",
                 &file.to_string_lossy(),
             ])?;
             workstation

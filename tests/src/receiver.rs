@@ -31,13 +31,7 @@ impl Receiver {
         let serve =
             format!("chmod +x {root}/cgi-bin/hook; exec busybox httpd -f -p {address} -h {root}");
         host.spawn("receiver", &["sh".into(), "-c".into(), serve], &[])?;
-        member.shoal([
-            "notify",
-            "add",
-            "ops",
-            "--format=json",
-            &format!("--url-file={root}/url"),
-        ])?;
+        member.shoal(["notify", "add", "ops", "--type=json", &format!("--url-file={root}/url")])?;
         Ok(Self { log })
     }
 

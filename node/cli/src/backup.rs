@@ -86,7 +86,7 @@ pub(crate) struct RestoreFlags {
     #[arg(long, value_name = "FILE", default_value = "-")]
     key_file: PathBuf,
     /// Only check that the key opens FILE; this needs no node
-    #[arg(long = "dry-run", alias = "check", conflicts_with = "from")]
+    #[arg(long = "dry-run", conflicts_with = "from")]
     check: bool,
     /// Start no service until `shoal service resume`, for example in a drill or a twin
     #[arg(long)]

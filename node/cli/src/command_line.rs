@@ -29,7 +29,7 @@ use crate::{
 #[cfg(feature = "node")]
 use crate::{access::lock::LockFlags, demo::DemoFlags, up::UpFlags};
 
-/// `host add` and the packaging scripts read the version number as the second word of `shoal --version`.
+/// `node add` and the packaging scripts read the version number as the second word of `shoal --version`.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     let kind = if cfg!(feature = "node") { "" } else { "client only, " };
     format!("{SHOAL_VERSION} ({kind}commit {}, protocol {PROTOCOL_VERSION})", env!("SHOAL_COMMIT"))
@@ -128,9 +128,6 @@ enum Command {
     Address(crate::addresses::AddressCommand),
     /// Join this node to another cluster; it must be an empty single-node cluster
     Join(join::JoinFlags),
-    /// Another name for `shoal node`
-    #[command(subcommand, hide = true)]
-    Host(nodes::HostCommand),
     /// Add, list, drain, upgrade and remove hosts
     #[command(subcommand)]
     Node(nodes::NodeCommand),
@@ -251,7 +248,6 @@ impl Command {
             | Self::Cp(_)
             | Self::PortForward(_) => true,
             Self::Service(command) => !command.is_read_only(),
-            Self::Stack(command) => matches!(command, StackCommand::Rm { .. }),
             Self::Secret(command) | Self::Config(ConfigCommand::Common(command)) => {
                 !matches!(command, AssetCommand::Ls(_))
             }
@@ -335,7 +331,6 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         }
         Command::Notify(command) => Box::pin(crate::notify::run(&client().await?, command)).await,
         Command::Join(flags) => join::run(&client().await?, &flags).await,
-        Command::Host(command) => nodes::run(selection, command.into()).await,
         Command::Node(command) => nodes::run(selection, command).await,
         Command::Deploy(flags) => Box::pin(deploy::deploy(&target().await?, &flags)).await,
         Command::Releases(flags) => Box::pin(deploy::history::list(&target().await?, &flags)).await,
@@ -348,7 +343,7 @@ pub(crate) async fn run(line: Cli) -> Outcome {
             let stack = if command.is_read_only() { project.read_only() } else { project };
             service::run(&expand(stack, command.services_mut()).await?, command).await
         }
-        Command::Stack(command) => Box::pin(stacks::run(&target().await?, command)).await,
+        Command::Stack(command) => Box::pin(stacks::run(&client().await?, command)).await,
         Command::Ps(flags) => stacks::list_tasks(&target().await?, &flags).await,
         Command::Logs(flags) => stacks::show_logs(&target().await?, &flags).await,
         Command::Exec(flags) => exec::run(&target().await?, &flags).await,
@@ -435,8 +430,7 @@ mod tests {
         }
         let mut missing = Vec::new();
         collect_paths(&Cli::command(), "", &mut missing);
-        // `host` is another name for `node`.
-        missing.retain(|path| !listed.contains(path) && !path.starts_with("host "));
+        missing.retain(|path| !listed.contains(path));
         assert!(
             missing.is_empty(),
             "add these to tests/commands/interruptions/commands.txt: {missing:?}"
@@ -463,7 +457,7 @@ mod tests {
             "shoal --host unix:///x service ls --format json",
             "shoal service ls -H unix:///x",
             "shoal join --token-file - host-a host-b:7946",
-            "shoal host add root@host-b host-c --join host-a",
+            "shoal node add root@host-b host-c --join host-a",
             "shoal node update --availability drain --label-add a=b n1",
             "shoal plan --kill a --kill b --kill-zone r1 --drain c --scale web=200 --scale db=2",
             "shoal plan --add 2 --like a --cpu 8 --memory 32g --zone r2 --label disk=ssd",
@@ -478,26 +472,14 @@ mod tests {
             "shoal import swarm",
             "shoal token rotate",
             "shoal token --single-use",
-            "shoal token --ticket",
             "shoal volume force-promote db",
-            "shoal volume take db",
             "shoal up --hosts-scale-down-delay 5m",
             "shoal up --hosts-calm 5m",
-            "shoal host ls",
-            "shoal host rm a",
             "shoal node add root@a",
-            "shoal volume rm -f a",
-            "shoal volume prune --force",
-            "shoal volume export --from h0 db",
             "shoal join --wait 1m a",
-            "shoal kubeconfig --out a",
-            "shoal restore --check a",
-            "shoal backup target update --zone UTC a",
-            "shoal notify add a --url-file - --format slack",
             "shoal run --rm -e A=1 web rails console -e test",
             "shoal deploy --no-deps web",
             "shoal down -v --remove-orphans -p shop",
-            "shoal stack rm shop",
             "shoal import swarm --from unix:///x --stopped --secrets . --dry-run --format json web db",
             "shoal service create --secret key --config source=site,target=/etc/site busybox",
             "shoal service update --secret-rm old --secret-add source=new,target=old web",
@@ -526,7 +508,7 @@ mod tests {
             "shoal service update --rollback --update-delay 1s web",
             "shoal service rm",
             "shoal join",
-            "shoal host add",
+            "shoal node add",
             "shoal node update --availability gone n1",
             "shoal demo --nodes 1",
             "shoal plan --zone r1",

@@ -23,7 +23,7 @@ const GROUPS: [(&str, &str); 7] = [
 ];
 
 /// The alternatives to the commands of Compose and `docker stack` that shoal lacks.
-const EQUIVALENTS: [(&str, &str); 15] = [
+const EQUIVALENTS: [(&str, &str); 17] = [
     ("up", "`shoal up` starts a node; `shoal deploy` starts a Compose project"),
     (
         "build create watch",
@@ -44,9 +44,11 @@ const EQUIVALENTS: [(&str, &str); 15] = [
     ),
     ("scale", "use `shoal service scale STACK_SERVICE=N`, or change deploy.replicas in the file"),
     (
-        "rm",
+        "rm remove down",
         "`shoal down` removes a stack, and `shoal deploy --prune` the services that have left the file",
     ),
+    ("ps", "use `shoal ps -p STACK`"),
+    ("host", "`shoal node` manages the hosts"),
     ("ls", "`shoal stack ls` lists the stacks, and `shoal ps` the tasks"),
     (
         "images port services wait",
@@ -65,7 +67,7 @@ const EQUIVALENTS: [(&str, &str); 15] = [
 /// The commands that may be suggested: running one by mistake stops, removes and replaces nothing. A new command is not
 /// suggested until it is listed.
 const HARMLESS: &str = "add address audit backup ca cluster completion config conflicts create dashboard demo diff doctor events exec explain \
-    export help host inspect jobs kubeconfig list login logs ls namespace network node notify plan port-forward ps \
+    export help inspect jobs kubeconfig list login logs ls namespace network node notify plan port-forward ps \
     queue releases secret service show simulate stack status target token top trust user verify version volume whoami";
 const DESTRUCTIVE_FLAGS: [&str; 2] = ["--force", "--rollback"];
 
@@ -89,7 +91,7 @@ pub(crate) fn parse_arguments() -> Cli {
 fn group_commands(command: Command, width: usize) -> Command {
     let (header, literal) =
         (*command.get_styles().get_header(), *command.get_styles().get_literal());
-    let names = command.get_subcommands().filter(|one| !one.is_hide_set()).map(Command::get_name);
+    let names = command.get_subcommands().map(Command::get_name);
     let is_grouped =
         |name: &str| GROUPS.iter().any(|(_, group)| group.split(' ').any(|known| known == name));
     let others = Vec::from_iter(names.filter(|name| !is_grouped(name))).join(" ");
@@ -169,6 +171,8 @@ mod tests {
         {
             assert!(refusal(line).contains("`shoal deploy"), "{}", refusal(line));
         }
+        assert!(refusal("shoal stack rm shop").contains("`shoal down`"));
+        assert!(refusal("shoal stack ps shop").contains("`shoal ps -p"));
         assert!(!refusal("shoal node stop").contains("`shoal "));
     }
 
@@ -209,7 +213,7 @@ mod tests {
         assert!(help.lines().all(|line| line.len() <= 80), "{help}");
         let first_screen = Vec::from_iter(help.lines().take(24)).join("\n");
         assert!(GROUPS[0].1.split(' ').all(|name| first_screen.contains(&format!("\n  {name} "))));
-        for command in Cli::command().get_subcommands().filter(|one| !one.is_hide_set()) {
+        for command in Cli::command().get_subcommands() {
             assert_eq!(help.matches(&format!("\n  {} ", command.get_name())).count(), 1, "{help}");
         }
     }

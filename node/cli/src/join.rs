@@ -34,7 +34,7 @@ pub(crate) struct JoinFlags {
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// How long to wait for the local node to start
-    #[arg(long = "timeout", alias = "wait", value_name = "DURATION", default_value = "0s", value_parser = timeout)]
+    #[arg(long = "timeout", alias = crate::previous::JOIN_TIMEOUT_FLAG, value_name = "DURATION", default_value = "0s", value_parser = timeout)]
     wait: Duration,
 }
 

@@ -62,6 +62,7 @@ mod output;
 mod plan;
 mod plan_table;
 mod port_forward;
+mod previous;
 mod project_ports;
 mod prompt;
 mod remote;

@@ -36,31 +36,6 @@ pub(crate) enum NodeCommand {
         provisioned: bool,
     },
     #[command(flatten)]
-    Other(NodeAction),
-}
-
-/// `shoal host` is another name for `shoal node`, except that its `ls` lists only provisioned hosts.
-#[derive(Subcommand, Clone, Debug)]
-pub(crate) enum HostCommand {
-    /// The same as `shoal node ls --provisioned`
-    #[command(alias = "list")]
-    Ls(FormatFlag),
-    #[command(flatten)]
-    Other(NodeAction),
-}
-
-impl From<HostCommand> for NodeCommand {
-    fn from(command: HostCommand) -> Self {
-        match command {
-            HostCommand::Ls(format) => Self::Ls { format, paths: false, provisioned: true },
-            HostCommand::Other(action) => Self::Other(action),
-        }
-    }
-}
-
-#[derive(Subcommand, Clone, Debug)]
-pub(crate) enum NodeAction {
-    #[command(flatten)]
     Setup(hosts::SetupCommand),
     #[command(flatten)]
     Member(MemberCommand),
@@ -214,8 +189,8 @@ pub(crate) async fn run(selection: &Selection, command: NodeCommand) -> Outcome 
                 selection.connect(Failover::AtStart).await?.get("/shoal/v1/members").await?;
             output::show(format.format, members, |members: Vec<_>| table(&members, &[]))
         }
-        NodeCommand::Other(NodeAction::Setup(command)) => hosts::run(selection, command).await,
-        NodeCommand::Other(NodeAction::Member(command)) => {
+        NodeCommand::Setup(command) => hosts::run(selection, command).await,
+        NodeCommand::Member(command) => {
             run_for_members(&selection.connect(command.failover()).await?, command).await
         }
     }

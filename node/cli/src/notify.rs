@@ -58,7 +58,7 @@ pub(crate) struct AddFlags {
     #[arg(long, value_name = "FILE")]
     url_file: PathBuf,
     /// The kind of receiver: slack, discord, telegram, ntfy or json
-    #[arg(long = "type", alias = "format", value_name = "TYPE", value_parser = parse_format, required_unless_present = "heartbeat")]
+    #[arg(long = "type", value_name = "TYPE", value_parser = parse_format, required_unless_present = "heartbeat")]
     format: Option<MessageFormat>,
     /// Report only the services and volumes of this namespace
     #[arg(long)]

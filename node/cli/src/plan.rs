@@ -59,10 +59,10 @@ pub(crate) struct PlanFlags {
     #[arg(long, value_name = "KEY=VALUE", requires = "add", value_parser = label)]
     label: Vec<(String, String)>,
     /// Assume that a node has this label
-    #[arg(long, value_name = "NODE:KEY=VALUE", value_parser = parse_node_label, alias = "label-add")]
+    #[arg(long, value_name = "NODE:KEY=VALUE", value_parser = parse_node_label)]
     add_label: Vec<NodeLabel>,
     /// Assume that this label is removed from a node
-    #[arg(long, value_name = "NODE:KEY", value_parser = parse_node_label, alias = "label-rm")]
+    #[arg(long, value_name = "NODE:KEY", value_parser = parse_node_label)]
     remove_label: Vec<NodeLabel>,
     /// Assume that a service has this many replicas
     #[arg(long, value_name = "SERVICE=COUNT", value_parser = parse_scale)]

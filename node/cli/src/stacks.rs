@@ -11,7 +11,6 @@ use shoal_model::spec::schema::STACK_LABEL;
 
 use crate::client::docker::{Service, Task};
 use crate::client::{Client, Filters};
-use crate::deploy::down::{self, RemovalFlags};
 use crate::deploy::{StackFlag, Target};
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{self, Format};
@@ -23,21 +22,6 @@ pub(crate) enum StackCommand {
     /// List stacks with their numbers of services and replicas
     #[command(alias = "list")]
     Ls(FormatFlag),
-    /// The same as `shoal ps -p STACK`
-    #[command(hide = true)]
-    Ps {
-        stack: String,
-        #[command(flatten)]
-        list: TaskListFlags,
-    },
-    /// The same as `shoal down -p STACK`
-    #[command(hide = true, aliases = ["remove", "down"])]
-    Rm {
-        #[arg(required = true, value_name = "STACK")]
-        stacks: Vec<String>,
-        #[command(flatten)]
-        removal: RemovalFlags,
-    },
 }
 
 #[derive(Args, Clone, Debug)]
@@ -52,7 +36,7 @@ pub(crate) struct PsFlags {
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct TaskListFlags {
+struct TaskListFlags {
     /// Also list the tasks that have been replaced
     #[arg(long, short = 'a')]
     all: bool,
@@ -86,19 +70,8 @@ struct Stack {
     desired: u64,
 }
 
-pub(crate) async fn run(target: &Target, command: StackCommand) -> Outcome {
-    let client = &target.client;
-    match command {
-        StackCommand::Ls(flags) => list(client, flags.format).await,
-        StackCommand::Ps { stack, list } => {
-            let stack = StackFlag::named(stack);
-            list_tasks(target, &PsFlags { stack, list, services: Vec::new() }).await
-        }
-        StackCommand::Rm { stacks, removal } => {
-            try_each(&stacks, async |stack| Box::pin(down::remove(target, stack, &removal)).await)
-                .await
-        }
-    }
+pub(crate) async fn run(client: &Client, StackCommand::Ls(flags): StackCommand) -> Outcome {
+    list(client, flags.format).await
 }
 
 /// Returns the services of a stack with their one-off containers, and the other services.

@@ -13,7 +13,7 @@ use crate::service::FormatFlag;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct TokenFlags {
     /// Print a single-use join token instead, valid for one host and 15 minutes
-    #[arg(long, alias = "ticket")]
+    #[arg(long)]
     single_use: bool,
     /// Print a single-use join token for a restricted host, which runs only the services labelled shoal.pool=NAME
     #[arg(long, value_name = "NAME", value_parser = pool_name, conflicts_with = "action")]

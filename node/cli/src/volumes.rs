@@ -48,7 +48,7 @@ pub(crate) enum VolumeCommand {
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
         /// Read this host's data, for example a standby copy, instead of the writer's
-        #[arg(long, value_name = "HOST", alias = "from")]
+        #[arg(long, value_name = "HOST")]
         node: Option<String>,
         /// Suppress progress output
         #[arg(short, long)]
@@ -90,7 +90,6 @@ pub(crate) enum VolumeCommand {
     ///
     /// Use this when a service is waiting for data on a host that will not return. If the chosen host has no copy, it
     /// fetches the newest reachable one. The volume starts empty only if its last writer has lost it and there is no copy.
-    #[command(alias = "take")]
     ForcePromote {
         /// Name of a replicated volume
         volume: String,
@@ -110,7 +109,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         data: bool,
         /// Do not ask, even if a copy may be all that is left of its volume
-        #[arg(short, long, alias = "force", short_alias = 'f')]
+        #[arg(short, long)]
         yes: bool,
     },
     /// Delete all conflict copies, optionally filtered by volume or age
@@ -123,7 +122,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "AGE", value_parser = parse_duration)]
         older_than: Option<Millis>,
         /// Do not ask for confirmation
-        #[arg(short, long, alias = "force", short_alias = 'f')]
+        #[arg(short, long)]
         yes: bool,
     },
 }

@@ -1,4 +1,4 @@
-//! The settings that are normally the same on all members, and that `shoal host add` passes on. None of them is a secret.
+//! The settings that are normally the same on all members, and that `shoal node add` passes on. None of them is a secret.
 
 use std::collections::BTreeMap;
 

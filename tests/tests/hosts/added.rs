@@ -1,4 +1,4 @@
-//! The documented ways to install a host under systemd: the Debian package, `shoal host add` over ssh, and cloud user
+//! The documented ways to install a host under systemd: the Debian package, `shoal node add` over ssh, and cloud user
 //! data.
 
 use std::fs;
@@ -28,7 +28,7 @@ fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
     for needed in ["ca-certificates", "nftables", "iptables"] {
         ensure!(depends.contains(needed) && dockerfile.contains(needed), "{needed} is missing");
     }
-    // An appended byte makes this another build than the packaged one. `host add` copies it to h1.
+    // An appended byte makes this another build than the packaged one. `node add` copies it to h1.
     let alter = "cd /usr/bin; cp shoal other; echo >>other; mv other shoal
         echo \"http = ':8080'\" >>/etc/shoal/shoal.toml; systemctl restart shoal";
     first.tool(&["sh", "-ec", alter])?;
@@ -87,7 +87,7 @@ fn upgrade_over_ssh(bed: &Testbed, package: &Path) -> Result<()> {
     let ssh = format!("ssh -F {}/ssh_config", bed.directory().display());
     let upgrade = |from: &Path, hosts: &[&str]| {
         let from = from.display().to_string();
-        let command = ["shoal", "host", "upgrade", "--ssh", &ssh, "--from", &from];
+        let command = ["shoal", "node", "upgrade", "--ssh", &ssh, "--from", &from];
         first.run(&[&command[..], hosts].concat(), secs(400))
     };
     let pid_on_h2 = || bed.host(2).tool(&["systemctl", "show", "--property=MainPID", "shoal"]);
@@ -136,7 +136,7 @@ for file in /usr/*bin/dockerd /usr/local/*bin/dockerd; do
     echo "mv $file.hidden $file" >>/usr/bin/apt-get
 done"#;
 
-/// h1 has a broken shoal binary. h2 has no Docker, and a working binary in a different directory than `host add` uses.
+/// h1 has a broken shoal binary. h2 has no Docker, and a working binary in a different directory than `node add` uses.
 fn add_over_ssh(bed: &Testbed) -> Result<()> {
     let (first, dir) = (bed.host(0), bed.directory().display().to_string());
     run::tool(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", &format!("{dir}/key")])?;
@@ -162,7 +162,7 @@ fn add_over_ssh(bed: &Testbed) -> Result<()> {
     let add = || -> Result<String> {
         let mut printed = String::new();
         for arguments in [&["--config", &settings, &others[0]][..], &[&others[1]]] {
-            let add = [&["shoal", "host", "add", "--ssh", &ssh], arguments].concat();
+            let add = [&["shoal", "node", "add", "--ssh", &ssh], arguments].concat();
             let output = first.run(&add, secs(180))?;
             ensure!(output.status.success(), "{output:?}");
             printed += &output.stdout;
@@ -224,7 +224,7 @@ fn cloned_hosts_join_with_single_use_tokens() -> Result<()> {
 
     // By default systemd abandons a unit after five starts in ten seconds.
     wait_for_unit(hand_configured, "NRestarts", |count| count.parse().is_ok_and(|n: u32| n > 5))?;
-    let ticket = bed.host(0).shoal(["token", "--ticket"])?;
+    let ticket = bed.host(0).shoal(["token", "--single-use"])?;
     hand_configured.tool(&[
         "sh",
         "-c",

@@ -131,7 +131,7 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
     ensure!(refused.contains(&format!("current data is on h{writer}")), "{refused}");
     ensure!(!volumes(bed.host(third))?.contains(&"db".to_owned()));
 
-    let from_standby = ["--from", &format!("h{standby}")];
+    let from_standby = ["--node", &format!("h{standby}")];
     let older = export(bed.host(third), "db", &bed.directory().join("standby.tar"), &from_standby)?;
     let saved = export(bed.host(third), "db", &backup, &[])?;
     ensure!(saved > older, "the writer is at {saved}, its standby copy was at {older}");
@@ -210,9 +210,9 @@ fn returning_host_deletes_pruned_copies(bed: &mut Testbed) -> Result<()> {
     bed.wait_state(other, host, "down", TIMEOUT)?;
     let refused = bed.host(other).shoal_refuses(["volume", "prune"])?;
     ensure!(refused.contains("--yes"), "{refused}");
-    let kept = bed.host(other).shoal(["volume", "prune", "--force", "--older-than", "1d"])?;
+    let kept = bed.host(other).shoal(["volume", "prune", "--yes", "--older-than", "1d"])?;
     ensure!(kept.contains("no conflict copies match"), "{kept}");
-    let pruned = bed.host(other).shoal(["volume", "prune", "--force", "db"])?;
+    let pruned = bed.host(other).shoal(["volume", "prune", "--yes", "db"])?;
     ensure!(pruned.contains(&format!("{name} will be deleted when h{host} returns")), "{pruned}");
     bed.restart(host)?;
     conflict_copies(bed.host(other), 0)?;

@@ -179,7 +179,7 @@ fn keeps_every_row(mut bed: Testbed) -> Result<()> {
         println!("crash {crash}: {kept} transactions after the failover, {restored} in the backup");
         ensure!(kept >= restored && restored > last + TRANSACTIONS, "{last}, {kept}, {restored}");
         last = restored;
-        bed.host(0).shoal(["volume", "prune", "--force"])?;
+        bed.host(0).shoal(["volume", "prune", "--yes"])?;
     }
     bed.done()
 }

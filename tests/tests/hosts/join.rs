@@ -70,7 +70,7 @@ fn joining_requires_the_token(bed: &mut Testbed, token: &str) -> Result<()> {
 fn joins_through_any_member(bed: &mut Testbed, token: &str) -> Result<()> {
     // Each host joins through the previous one; the last also lists an unreachable address. h1 uses a single-use token,
     // which stays valid for its own restarts but not for any other host.
-    let ticket = bed.host(0).shoal(["token", "--ticket"])?.trim().to_string();
+    let ticket = bed.host(0).shoal(["token", "--single-use"])?.trim().to_string();
     for host in 1..4 {
         if host == 2 {
             bed.wait_members(&[0, 1], TIMEOUT)?;

@@ -44,7 +44,7 @@ fn the_last_copy_stays_usable_and_its_lag_becomes_an_outage() -> Result<()> {
     bed.wait_output(standby, &["status"], "shoal.copies.max-freeze", TIMEOUT)?;
     let archive = bed.directory().join("big.tar").display().to_string();
     let from = bed.host(standby).name();
-    bed.host(standby).shoal(["volume", "export", "big", "--from", &from, "-o", &archive])?;
+    bed.host(standby).shoal(["volume", "export", "big", "--node", &from, "-o", &archive])?;
     in_volume(&bed, standby, "test ! -e table")?;
 
     set_limits(&bed, "20s", "1h")?;

@@ -55,7 +55,7 @@ fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
     bed.host_mut(0).start_shoal()?;
     let requested = wait_requested(&cloud, 2)?;
     let listed = wait_for("the other member to list the order", TIMEOUT, || {
-        let listed = bed.host(1).shoal_json(["host", "ls"])?;
+        let listed = bed.host(1).shoal_json(["node", "ls", "--provisioned"])?;
         ensure!(listed["hosts"][0]["state"] == "ordered", "{listed}");
         Ok(listed)
     })?;
@@ -106,7 +106,7 @@ fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
     bed.crash(idle)?;
     wait_for("the member to be forgotten", TIMEOUT, || {
         let members = bed.host(1).docker_by_shoal(["node", "ls", "--format", "{{.Hostname}}"])?;
-        let listed = bed.host(1).shoal_json(["host", "ls"])?;
+        let listed = bed.host(1).shoal_json(["node", "ls", "--provisioned"])?;
         let one_left = listed["hosts"].as_array().is_some_and(|hosts| hosts.len() == 1);
         require(one_left && !members.contains(left), format!("{members}{listed}"))
     })?;

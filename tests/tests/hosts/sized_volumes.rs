@@ -124,13 +124,13 @@ fn a_volume_is_converted_and_is_never_used_without_its_image() -> Result<()> {
         let listed = host.shoal(["volume", "ls", "--conflicts"])?;
         require(listed.contains(copy.trim()) && !listed.contains("GiB"), listed)
     })?;
-    host.shoal(["volume", "export", copy.trim(), "--from", &host.name(), "-o", &archive])?;
+    host.shoal(["volume", "export", copy.trim(), "--node", &host.name(), "-o", &archive])?;
     host.shoal(["volume", "promote", copy.trim()])?;
     wait_image(host, 2, 3)?;
     host.docker_by_shoal(["service", "rm", "db"])?;
     wait_for("the removal", TIMEOUT, || host.docker_by_shoal(["volume", "rm", "db"]))?;
     wait_for("all images to be released", TIMEOUT, || {
-        host.shoal(["volume", "prune", "--force"])?;
+        host.shoal(["volume", "prune", "--yes"])?;
         bed.hosts()
             .iter()
             .try_for_each(|host| sh(host, "! (ls | grep ^db || losetup | grep $PWD)").map(drop))

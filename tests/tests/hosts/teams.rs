@@ -131,7 +131,7 @@ fn add_teams(bed: &Testbed) -> Result<()> {
     prints(bed, "ann", &login, "logged in as ann: deployer:shop")?;
     admin.shoal(["user", "add", "ci", "--no-invite", "--grant", "deployer:bank"])?;
     let archive = bed.directory().join("ci.tar").display().to_string();
-    bed.host(1).shoal(["user", "key", "ci", "--out", &archive])?;
+    bed.host(1).shoal(["user", "key", "ci", "--output", &archive])?;
     let import =
         format!("DOCKER_CONTEXT=default docker context import shoal {archive}; shoal whoami");
     prints(bed, "ci", &import, "ci: deployer:bank").map(drop)

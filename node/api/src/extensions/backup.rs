@@ -96,7 +96,7 @@ async fn export_host(api: &Api, volume: &str) -> Result<MemberInfo, ApiError> {
             .flat_map(|status| &status.copies);
         let hosts: Vec<String> = copies
             .filter(|(_, state)| state.is_some())
-            .map(|(host, _)| format!("--from {host}"))
+            .map(|(host, _)| format!("--node {host}"))
             .collect();
         let remedy = if hosts.is_empty() {
             "No host with a standby copy responds either".to_owned()
@@ -120,7 +120,7 @@ async fn export_host(api: &Api, volume: &str) -> Result<MemberInfo, ApiError> {
             host.name
         ))),
         _ => Err(ApiError::bad_request(format!(
-            "several hosts have a conflict copy named {volume}: choose one with --from HOST"
+            "several hosts have a conflict copy named {volume}: choose one with --node HOST"
         ))),
     }
 }

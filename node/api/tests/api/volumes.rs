@@ -405,7 +405,7 @@ async fn an_export_from_an_unreachable_writer_offers_the_standby_copy() {
     add_lost_volume(&server, "db").await;
     let response = server.get("/shoal/v1/volumes/db/export").await;
     assert_eq!(response.status, 503);
-    assert!(response.message().ends_with("export it with --from gamma"), "{}", response.message());
+    assert!(response.message().ends_with("export it with --node gamma"), "{}", response.message());
     assert_eq!(server.get("/shoal/v1/volumes/db/export?node=nowhere").await.status, 404);
     assert_eq!(server.get("/shoal/v1/volumes/..%2Fdb/export").await.status, 400);
     assert_eq!(server.send("POST", "/shoal/v1/volumes/a%20b/import", "tar").await.status, 400);

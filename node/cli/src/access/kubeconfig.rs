@@ -39,7 +39,7 @@ pub(crate) struct KubeconfigFlags {
     #[arg(long, value_name = "HOST[:PORT]")]
     address: Option<String>,
     /// Write a new file that only you can read, instead of printing
-    #[arg(long = "output", alias = "out", short, value_name = "FILE")]
+    #[arg(long = "output", short, value_name = "FILE")]
     out: Option<PathBuf>,
 }
 

@@ -71,7 +71,7 @@ pub(crate) enum UserCommand {
         #[command(flatten)]
         issue: IssueFlags,
         /// The archive to create
-        #[arg(long = "output", alias = "out", short, value_name = "FILE")]
+        #[arg(long = "output", short, value_name = "FILE")]
         out: PathBuf,
         /// The address in the context [default: a member that serves the TLS API]
         #[arg(long, value_name = "HOST[:PORT]")]

@@ -82,7 +82,7 @@ pub(crate) struct AddFlags {
     #[arg(long, value_name = "CRON", default_value = "@daily")]
     schedule: String,
     /// The time zone of the schedule
-    #[arg(long = "time-zone", alias = "zone", default_value = "UTC")]
+    #[arg(long = "time-zone", default_value = "UTC")]
     zone: String,
     /// How many scheduled backups to keep of each volume, each dump and the cluster state
     #[arg(long, value_name = "N", default_value_t = 7)]
@@ -111,7 +111,7 @@ pub(crate) struct UpdateFlags {
     #[arg(long, value_name = "CRON")]
     schedule: Option<String>,
     /// The time zone of the schedule
-    #[arg(long = "time-zone", alias = "zone")]
+    #[arg(long = "time-zone")]
     zone: Option<String>,
     /// How many scheduled backups to keep. The earlier number also applies until `shoal backup prune`
     #[arg(long, value_name = "N")]

@@ -125,7 +125,7 @@ fn read_external_volumes(target: &Target, stack: &str) -> Result<BTreeSet<String
     })
 }
 
-pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -> Outcome {
+async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -> Outcome {
     let client = &target.client;
     if stack.is_empty() {
         return Err(Failure::usage("the name of the stack is empty"));

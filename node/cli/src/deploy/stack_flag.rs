@@ -22,10 +22,6 @@ pub(crate) struct StackFlag {
 }
 
 impl StackFlag {
-    pub(crate) fn named(stack: String) -> Self {
-        Self { project_name: Some(stack), ..Self::default() }
-    }
-
     /// For a command that changes nothing and enters no container. Another project's stack then causes only a warning, so that
     /// a colleague's copy of the project can show its tasks and logs.
     pub(crate) fn read_only(&self) -> Self {

@@ -100,7 +100,7 @@ impl HostSetup<'_> {
             }
             SetupStep::Join => {
                 let line = format!(
-                    "{sudo}{} --host {DEFAULT_API} join --wait 60s --token-file - {}",
+                    "{sudo}{} --host {DEFAULT_API} join --timeout 60s --token-file - {}",
                     shell_quote(self.binary),
                     shell_quote(self.member)
                 );

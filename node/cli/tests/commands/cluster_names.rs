@@ -54,7 +54,6 @@ async fn a_project_is_deployed_to_two_clusters_and_refused_where_the_names_disag
         "rollback -y",
         "down -y",
         "down -y -p shop",
-        "stack rm -y shop",
         "restart -d",
         "run web true",
         "exec web true",

@@ -48,7 +48,7 @@ fn each_format_is_sent_and_wrong_input_is_refused() {
         ("discord", "POST /hunter2?a=b&wait=true "),
         ("ntfy", "x-title: Test message"),
     ] {
-        node.ok(&format!("notify add {format} --url-file url --format {format}"));
+        node.ok(&format!("notify add {format} --url-file url --type {format}"));
         node.ok(&format!("notify test {format}"));
         let request = requests.try_iter().find(|request| request.contains("Test message")).unwrap();
         assert!(
@@ -61,11 +61,11 @@ fn each_format_is_sent_and_wrong_input_is_refused() {
     node.ok("notify unsilence alpha");
     node.ok("notify rm slack");
     for (command, reason) in [
-        ("add json --url-file url --format json", "already exists"),
-        ("add a --url-file url --format json --namespace shop", "no namespace"),
+        ("add json --url-file url --type json", "already exists"),
+        ("add a --url-file url --type json --namespace shop", "no namespace"),
         ("add a --url-file url --heartbeat 1s", "between 1m and 24h"),
-        ("add a --url-file - --format json", "the URL must be"),
-        ("add a --url-file url --format telegram", "sendMessage?chat_id=CHAT"),
+        ("add a --url-file - --type json", "the URL must be"),
+        ("add a --url-file url --type telegram", "sendMessage?chat_id=CHAT"),
         ("test slack", "slack"),
         ("silence wbe 2h", "is named \"wbe\""),
         ("silence * 31d", "between 1s and 30d"),

@@ -119,7 +119,7 @@ impl VolumeAdmin {
         host: &str,
         is_writer: Option<bool>,
     ) -> Result<(Volume, bool), AdminFailure> {
-        let standby_hint = "`shoal volume ls` lists the standby copies that --from HOST can export";
+        let standby_hint = "`shoal volume ls` lists the standby copies that --node HOST can export";
         let Some(volume) = self.engine.volume(name).await? else {
             let hint =
                 if is_writer.is_some() { format!(": {standby_hint}") } else { String::new() };
@@ -304,7 +304,7 @@ impl Export {
         if bytes > available {
             let alternatives = match self.purpose {
                 Purpose::Export => {
-                    ", export a standby copy with --from HOST, or stop the service: an idle volume needs no snapshot"
+                    ", export a standby copy with --node HOST, or stop the service: an idle volume needs no snapshot"
                 }
                 Purpose::Backup(_) => ", or back up a dump instead",
             };

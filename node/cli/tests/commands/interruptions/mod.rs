@@ -289,12 +289,7 @@ async fn an_interrupted_command_says_what_it_has_done() {
         ("service rm a", "DELETE", 143, "had already done all its work\n"),
         ("down -p shop -vy", "DELETE /services/", 143, "Services that are left: shop_"),
         ("down -p shop -vy", "DELETE /services/", 143, "No volume was deleted"),
-        (
-            "stack rm blog shop -vy",
-            "/volumes/blog_data",
-            3,
-            "Not finished: blog\nNot begun: shop\n",
-        ),
+        ("down -p blog -vy", "/volumes/blog_data", 3, "The services of stack blog are removed"),
         ("deploy -yd", "&rollback=", 3, "Went back: shop_"),
     ] {
         let run = terminate_at(&setup, line, part).await;

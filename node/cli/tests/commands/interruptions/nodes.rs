@@ -86,7 +86,7 @@ pub(super) async fn start_real() -> RealNode {
     back_up_volume(&node.path("volumes"), &node.path("key")).await;
     node.add_user("ann", "viewer");
     node.ok("namespace add team");
-    node.ok("notify add chat --url-file url --format json");
+    node.ok("notify add chat --url-file url --type json");
     node.ok("address add a.example --method dns --detach");
     node
 }
