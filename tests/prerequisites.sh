@@ -274,6 +274,7 @@ find_compose() {
         lacks "Docker Compose" watches::
         lacks "Docker Compose" slow_engines::
         lacks "Docker Compose" tutorial::
+        lacks "Docker Compose" upgrades::
     fi
 }
 

@@ -61,7 +61,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          # The endurance test builds an earlier commit.
+          # The tests of upgrades and the endurance test build earlier releases.
           fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v2
         with:

@@ -26,7 +26,7 @@ pub(super) enum Step {
     /// shoal is restarted on this host, with the binary under test.
     Upgrade(usize),
     CreateGroup,
-    /// The library starts under Compose, and is adopted. The older version has no bundles, so this follows the upgrade.
+    /// The library starts under Compose, and is adopted.
     Adopt,
     UpdateGroup,
     Release,

@@ -107,6 +107,7 @@ mod swarm_commands;
 mod teams;
 mod testbed;
 mod tutorial;
+mod upgrades;
 mod volume_faults;
 mod volumes;
 mod watches;
