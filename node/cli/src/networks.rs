@@ -155,9 +155,7 @@ fn row(network: &Document<Network>) -> Vec<String> {
         (_, false, false) => "services",
     };
     let subnet = ipam.config.first().map_or("", |range| &range.subnet);
-    // Older nodes report only the option's released name.
-    let transport = options.get("shoal.network.transport").or(options.get("shoal.network.way"));
-    let transport = transport.map_or("", String::as_str);
+    let transport = options.get("shoal.network.transport").map_or("", String::as_str);
     [short_id(&network.id).as_str(), &network.name, subnet, usage, transport]
         .map(str::to_owned)
         .into()

@@ -85,12 +85,18 @@ async fn call(
     let names = |names: &std::collections::BTreeSet<String>| {
         names.iter().map(String::as_str).collect::<Vec<_>>().join(" ")
     };
+    // Such a script would conclude that no host should exist. A hook that is no text cannot be checked.
+    let script = tokio::fs::read_to_string(hook).await.unwrap_or_default();
+    if script.contains("HOSTS_WANTED") && !script.contains("HOSTS_DESIRED") {
+        return Err(format!(
+            "{} was not run, because it reads HOSTS_WANTED: replace that with HOSTS_DESIRED",
+            hook.display()
+        ));
+    }
     let mut command = shoal_system::hook::command(hook);
     let socket = format!("unix://{}", api.display());
     command
         .env("HOSTS_DESIRED", names(&lists.exist))
-        // The released name, which existing hooks read.
-        .env("HOSTS_WANTED", names(&lists.exist))
         .env("HOSTS_GONE", names(&lists.gone))
         .env("SHOAL_HOST", &socket)
         .env("DOCKER_HOST", &socket);
@@ -129,14 +135,20 @@ mod tests {
     async fn hook_gets_complete_lists_and_the_api_socket() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("out");
-        let line = format!(
-            "echo \"$HOSTS_DESIRED|$HOSTS_WANTED|$HOSTS_GONE|$SHOAL_HOST\" >{}",
-            out.display()
-        );
+        let line = format!("echo \"$HOSTS_DESIRED|$HOSTS_GONE|$SHOAL_HOST\" >{}", out.display());
         let lists = HostLists { exist: ["a".into(), "b".into()].into(), gone: ["c".into()].into() };
         let hook = write_script(dir.path(), &line);
         assert_eq!(call_with_retry(&hook, &lists, HOOK_TIMEOUT).await, Ok(()));
-        assert_eq!(std::fs::read_to_string(&out).unwrap(), "a b|a b|c|unix:///run/x.sock\n");
+        assert_eq!(std::fs::read_to_string(&out).unwrap(), "a b|c|unix:///run/x.sock\n");
+    }
+
+    #[tokio::test]
+    async fn a_hook_that_reads_the_removed_variable_is_not_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let hook = write_script(dir.path(), "echo $HOSTS_WANTED");
+        let lists = HostLists { exist: ["a".into()].into(), gone: [].into() };
+        let error = call_with_retry(&hook, &lists, HOOK_TIMEOUT).await.unwrap_err();
+        assert!(error.contains("HOSTS_DESIRED"), "{error}");
     }
 
     /// Runs the manual's example hook against a fake cloud that keeps its servers in a directory.

@@ -459,7 +459,7 @@ mod tests {
         let mut page = Page::default();
         write_cluster(&mut page, &[], &[once]);
         let page = page.finish();
-        assert!(page.contains("shoal_service_replicas_wanted{service=\"mail\"} 0\n"), "{page}");
+        assert!(page.contains("shoal_service_replicas_desired{service=\"mail\"} 0\n"), "{page}");
     }
 
     #[tokio::test(start_paused = true)]

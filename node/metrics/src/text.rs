@@ -2,12 +2,6 @@
 
 use std::fmt::{Display, Write};
 
-/// The standard and the released name of each renamed metric. Both are served, so that existing alerts keep working.
-const ALIASES: [(&str, &str); 2] = [
-    ("shoal_failover_suspended", "shoal_holding_back"),
-    ("shoal_service_replicas_desired", "shoal_service_replicas_wanted"),
-];
-
 #[derive(Debug, Default)]
 pub(super) struct Page(String);
 
@@ -44,16 +38,7 @@ impl Page {
     }
 
     pub(super) fn finish(self) -> String {
-        let mut text = self.0.clone();
-        for (standard, released) in ALIASES {
-            let names_metric = |line: &&str| {
-                let name_index = if line.starts_with('#') { 2 } else { 0 };
-                line.split([' ', '{']).nth(name_index) == Some(standard)
-            };
-            let family = self.0.split_inclusive('\n').filter(names_metric);
-            text.extend(family.map(|line| line.replacen(standard, released, 1)));
-        }
-        text
+        self.0
     }
 }
 
@@ -97,19 +82,6 @@ impl Family<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_renamed_metric_is_also_served_under_its_released_name() {
-        let (standard, released) = ALIASES[0];
-        let mut page = Page::default();
-        page.family(Kind::Gauge, "shoal_failover_suspended{a}", "Help.")
-            .sample(&[("a", standard)], 1);
-        page.family(Kind::Gauge, "other{a}", standard).sample(&[("a", standard)], 2);
-        let alias = format!(
-            "}} 2\n# HELP {released} Help.\n# TYPE {released} gauge\n{released}{{a=\"{standard}\"}} 1\n"
-        );
-        assert!(page.finish().ends_with(&alias));
-    }
 
     #[test]
     #[cfg(debug_assertions)]

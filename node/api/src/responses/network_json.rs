@@ -11,8 +11,8 @@ use shoal_model::io::network::encryption::OverlayTransport;
 use shoal_model::rfc3339;
 use shoal_model::spec::json::JsonText;
 
-/// The option that reports the transport between hosts, and its released name.
-const TRANSPORT_OPTIONS: [&str; 2] = ["shoal.network.transport", "shoal.network.way"];
+/// The option that reports the transport between hosts.
+const TRANSPORT_OPTION: &str = "shoal.network.transport";
 
 fn transport_name(view: &NetworkInfo) -> &'static str {
     match view.transport {
@@ -67,7 +67,7 @@ pub(crate) fn network(view: &NetworkInfo) -> Value {
         // Shown in the same form whether or not encryption was requested explicitly.
         options.entry("encrypted").or_insert_with(|| json!(""));
     }
-    options.extend(TRANSPORT_OPTIONS.map(|name| (name.to_owned(), json!(transport_name(view)))));
+    options.insert(TRANSPORT_OPTION.to_owned(), json!(transport_name(view)));
     render(view, &json!(address_config(view)), options)
 }
 

@@ -48,15 +48,8 @@ const NOT_LABELS: [&str; 5] = [
     "shoal.digest.follows",
     "shoal.unlock-key",
 ];
-/// Earlier names that still work, and that the pages do not teach.
-const ALIASES: [&str; 6] = [
-    "shoal.kept",
-    "shoal.network.apart",
-    "shoal.network.way",
-    "shoal.scale.calm",
-    "shoal_holding_back",
-    "shoal_service_replicas_wanted",
-];
+/// Earlier names that are still read from stored data, and that the pages do not teach.
+const STORED_NAMES: [&str; 3] = ["shoal.kept", "shoal.network.apart", "shoal.scale.calm"];
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -95,7 +88,9 @@ fn names(text: &str, quote: char, prefixes: [&str; 2]) -> BTreeSet<String> {
             names.insert(name.to_owned());
         }
     }
-    names.retain(|name| !ALIASES.contains(&name.as_str()) && !NOT_LABELS.contains(&name.as_str()));
+    names.retain(|name| {
+        !STORED_NAMES.contains(&name.as_str()) && !NOT_LABELS.contains(&name.as_str())
+    });
     names
 }
 

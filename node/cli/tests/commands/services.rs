@@ -46,9 +46,7 @@ async fn networks_can_be_listed_and_removed_without_docker() {
     let ls = server.ok(&["network", "ls"]).await;
     assert!(ls.contains("10.9.0.0/16") && ls.contains("services, containers"), "{ls}");
     let shown = server.run(&["network", "inspect", "back"]).await.json();
-    for option in ["shoal.network.transport", "shoal.network.way"] {
-        assert_eq!(shown[0]["Options"][option], "vxlan");
-    }
+    assert_eq!(shown[0]["Options"]["shoal.network.transport"], "vxlan");
     assert_eq!(server.ok(&["network", "rm", "back"]).await, "back\n");
     let left = server.run(&["network", "ls", "--format", "json"]).await.json();
     assert!(
