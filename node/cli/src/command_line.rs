@@ -474,7 +474,6 @@ mod tests {
             "shoal token --single-use",
             "shoal volume force-promote db",
             "shoal up --hosts-scale-down-delay 5m",
-            "shoal up --hosts-calm 5m",
             "shoal node add root@a",
             "shoal join --wait 1m a",
             "shoal run --rm -e A=1 web rails console -e test",

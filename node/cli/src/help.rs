@@ -22,8 +22,8 @@ const GROUPS: [(&str, &str); 7] = [
     ("Try things out", "demo plan simulate"),
 ];
 
-/// The alternatives to the commands of Compose and `docker stack` that shoal lacks.
-const EQUIVALENTS: [(&str, &str); 17] = [
+/// The alternatives to the commands of Compose and `docker stack` that shoal lacks, and to a removed setting.
+const EQUIVALENTS: [(&str, &str); 18] = [
     ("up", "`shoal up` starts a node; `shoal deploy` starts a Compose project"),
     (
         "build create watch",
@@ -61,6 +61,7 @@ const EQUIVALENTS: [(&str, &str); 17] = [
     ),
     ("compose", "leave out `compose`, as in `shoal ps` and `shoal deploy`"),
     ("-p -f", "options follow the command, as in `shoal deploy -f FILE` and `shoal ps -p NAME`"),
+    ("--hosts-calm", "rename it to --hosts-scale-down-delay"),
     ("volumes", "`shoal volume ls` lists the replicated volumes"),
 ];
 
@@ -135,7 +136,7 @@ fn add_equivalent(mut error: Error, arguments: &[OsString]) -> Error {
     let verb = match (parent, typed(ContextKind::InvalidSubcommand)) {
         (Some("up"), _) if is_any(&["-d", "--detach", "--build", "--wait"]) => "up".to_owned(),
         (Some("stack"), verb) if verb == "deploy" || verb == "up" => "create".to_owned(),
-        (None, verb) if verb.is_empty() => typed(ContextKind::InvalidArg),
+        (None | Some("up"), verb) if verb.is_empty() => typed(ContextKind::InvalidArg),
         (None | Some("stack"), verb) => verb,
         _ => return error,
     };
@@ -174,6 +175,14 @@ mod tests {
         assert!(refusal("shoal stack rm shop").contains("`shoal down`"));
         assert!(refusal("shoal stack ps shop").contains("`shoal ps -p"));
         assert!(!refusal("shoal node stop").contains("`shoal "));
+    }
+
+    #[test]
+    #[cfg(feature = "node")]
+    fn the_flag_of_a_removed_setting_is_refused_with_its_replacement() {
+        for line in ["shoal up --hosts-calm 5m", "shoal up --hosts-calm=5m"] {
+            assert!(refusal(line).contains("rename it to --hosts-scale"), "{}", refusal(line));
+        }
     }
 
     #[test]

@@ -9,13 +9,12 @@ use super::layers::{Layers, Sourced, comma_separated, labels, one_or_more, scala
 
 /// Defines [`PartialSettings`], and a method of [`Layers`] for each setting.
 ///
-/// `NAME or "OLD"` also accepts a released variable and file key. A setting is one string, unless it is followed by a
-/// type and the function that reads this type from the file.
+/// A setting is one string, unless it is followed by a type and the function that reads this type from the file.
 macro_rules! settings {
-    ($($(#[$flag:meta])* $name:ident $(or $released:literal)? $(: $kind:ty = $read:literal)?,)*) => {
-        settings!(@typed $($(#[$flag])* $name [$($released)?] [$($kind = $read,)? String = "scalar_text",])*);
+    ($($(#[$flag:meta])* $name:ident $(: $kind:ty = $read:literal)?,)*) => {
+        settings!(@typed $($(#[$flag])* $name [$($kind = $read,)? String = "scalar_text",])*);
     };
-    (@typed $($(#[$flag:meta])* $name:ident [$($released:literal)?] [$kind:ty = $read:literal, $($unused:tt)*])*) => {
+    (@typed $($(#[$flag:meta])* $name:ident [$kind:ty = $read:literal, $($unused:tt)*])*) => {
         /// One layer of settings as text, from the command line or the TOML file. Unknown keys are rejected, so that a
         /// typo cannot go unnoticed.
         #[derive(Clone, Default, PartialEq, Eq, Deserialize, clap::Args)]
@@ -24,7 +23,7 @@ macro_rules! settings {
             $(
                 #[arg(long)]
                 $(#[$flag])*
-                #[serde(deserialize_with = $read $(, alias = $released)?)]
+                #[serde(deserialize_with = $read)]
                 pub $name: Option<$kind>,
             )*
         }
@@ -40,7 +39,7 @@ macro_rules! settings {
         impl Layers<'_> {
             $(
                 pub(super) fn $name(&self) -> Sourced<$kind> {
-                    self.first(stringify!($name), &[$($released)?], |layer| layer.$name.clone())
+                    self.first(stringify!($name), |layer| layer.$name.clone())
                 }
             )*
         }
@@ -198,8 +197,8 @@ settings! {
     #[arg(value_name = "NODE")]
     hosts_like,
     /// How long a host must be surplus before it is deprovisioned [default: 10m]
-    #[arg(alias = "hosts-calm", value_name = "TIME")]
-    hosts_scale_down_delay or "hosts_calm",
+    #[arg(value_name = "TIME")]
+    hosts_scale_down_delay,
     /// Report which hosts would be provisioned without provisioning them
     #[arg(value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     hosts_dry_run,

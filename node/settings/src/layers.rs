@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
-use super::{DEFAULT_CONFIG, PartialSettings, SettingsError};
+use super::{DEFAULT_CONFIG, PartialSettings, SettingsError, find_replacement};
 
 /// Maximum size of a configuration file.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
@@ -90,8 +91,16 @@ impl SettingsFile {
     }
 
     /// # Errors
-    /// [`SettingsError::FileInvalid`], with line and column.
+    /// [`SettingsError::Removed`], and [`SettingsError::FileInvalid`] with line and column.
     pub fn parse(path: &Path, text: &str) -> Result<Self, SettingsError> {
+        // A syntax error is reported below.
+        let keys: BTreeMap<String, IgnoredAny> = toml::from_str(text).unwrap_or_default();
+        for setting in keys.into_keys() {
+            if let Some(replacement) = find_replacement(&setting) {
+                let (from, replacement) = (Source::File(path.to_owned()), replacement.to_owned());
+                return Err(SettingsError::Removed { setting, from, replacement });
+            }
+        }
         let settings =
             toml::from_str(text).map_err(|error: toml::de::Error| SettingsError::FileInvalid {
                 path: path.to_owned(),
@@ -120,16 +129,13 @@ impl Layers<'_> {
     pub(super) fn first<T: FromEnv>(
         &self,
         name: &str,
-        released_names: &[&str],
         get: fn(&PartialSettings) -> Option<T>,
     ) -> Sourced<T> {
         let flag = || Some((get(&self.flags)?, Source::Flag(flag_name(name))));
         let env = || {
-            [name].iter().chain(released_names).find_map(|name| {
-                let variable = env_name(name);
-                let text = (self.env)(&variable).filter(|text| !text.is_empty())?;
-                Some((T::from_env(text), Source::Env(variable)))
-            })
+            let variable = env_name(name);
+            let text = (self.env)(&variable).filter(|text| !text.is_empty())?;
+            Some((T::from_env(text), Source::Env(variable)))
         };
         let file = || {
             let file = self.file.as_ref()?;

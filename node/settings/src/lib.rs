@@ -26,6 +26,7 @@ mod hosts;
 mod interfaces;
 mod layers;
 mod parse;
+mod removed;
 mod shared;
 
 pub use acme::{AcmeDnsSettings, AcmeSettings};
@@ -35,6 +36,7 @@ pub use hosts::ProvisioningSettings;
 use interfaces::HostAddresses;
 use layers::{Layers, env_name, flag_name};
 pub use layers::{SettingsFile, Source};
+pub use removed::find_replacement;
 pub use shared::SharedSettings;
 
 /// The default address for peer connections.
@@ -209,6 +211,8 @@ pub enum SettingsError {
     Missing { setting: &'static str, reason: String },
     #[error("advertise = '{value}' (from {from}): {reason}")]
     NoSingleAddress { value: String, from: Source, reason: String },
+    #[error("{from} sets {setting}, which no longer exists: rename it to {replacement}")]
+    Removed { setting: String, from: Source, replacement: String },
     #[error("both token and token_file are set (from {0}): set only one of them")]
     TwoTokens(Source),
     #[error("cannot read the configuration file {}: {reason}", path.display())]
@@ -261,7 +265,7 @@ impl Settings {
         file: Option<SettingsFile>,
     ) -> Result<Self, SettingsErrors> {
         let layers = Layers { flags, env: &env, file };
-        let mut problems = Problems(Vec::new());
+        let mut problems = Problems(removed::check_environment(&env));
         match Self::check(&layers, &mut problems) {
             Some(settings) if problems.0.is_empty() => Ok(settings),
             _ => Err(SettingsErrors(problems.0)),

@@ -42,7 +42,7 @@ impl PartialSettings {
 impl Layers<'_> {
     pub(super) fn shared(&self) -> SharedSettings {
         let read =
-            |(key, get): &(&str, Getter)| Some(((*key).to_owned(), self.first(key, &[], *get)?.0));
+            |(key, get): &(&str, Getter)| Some(((*key).to_owned(), self.first(key, *get)?.0));
         SHARED.iter().filter_map(read).collect()
     }
 }

@@ -387,21 +387,16 @@ fn a_token_that_other_users_can_read_draws_a_warning() {
 }
 
 #[test]
-fn scale_down_delay_is_read_under_its_released_name_too() {
-    let delay = |key: &str, env: &[(&str, &str)]| {
-        let text = format!("hosts_hook = '/x'\nhosts = '3..12'\n{key} = '2m'");
-        let env =
-            |name: &str| env.iter().find(|entry| entry.0 == name).map(|entry| entry.1.to_owned());
-        Settings::layered(flags(), env, file(&text)).unwrap().hosts.unwrap().pool.scale_down_delay
-    };
-    let (released, standard) = (("SHOAL_HOSTS_CALM", "3m"), ("SHOAL_HOSTS_SCALE_DOWN_DELAY", "4m"));
-    assert_eq!(delay("hosts_calm", &[]), Millis(120_000));
-    assert_eq!(delay("hosts_scale_down_delay", &[released]), Millis(180_000));
-    assert_eq!(delay("hosts_calm", &[released, standard]), Millis(240_000));
+fn a_removed_setting_is_refused_with_its_replacement() {
+    let in_file = SettingsFile::parse(Path::new("a.toml"), "hosts_calm = '2m'").unwrap_err();
+    assert!(in_file.to_string().ends_with("rename it to hosts_scale_down_delay"), "{in_file}");
+    let env = |name: &str| (name == "SHOAL_HOSTS_CALM").then(|| "3m".to_owned());
+    let in_env = Settings::layered(flags(), env, None).unwrap_err().to_string();
+    assert!(in_env.ends_with("rename it to SHOAL_HOSTS_SCALE_DOWN_DELAY"), "{in_env}");
 }
 
 #[test]
-fn invalid_scale_down_delay_names_the_visible_flag() {
+fn invalid_scale_down_delay_names_the_flag() {
     let flags = PartialSettings { hosts_scale_down_delay: Some("5s".into()), ..flags() };
     let pool = file("hosts_hook = '/etc/shoal/hosts'\nhosts = '3..12'");
     let error = Settings::layered(flags, none, pool).unwrap_err().to_string();
@@ -410,12 +405,11 @@ fn invalid_scale_down_delay_names_the_visible_flag() {
 
 #[test]
 fn invalid_scale_down_delay_names_the_variable_that_is_set() {
-    for variable in ["SHOAL_HOSTS_CALM", "SHOAL_HOSTS_SCALE_DOWN_DELAY"] {
-        let env = |name: &str| (name == variable).then(|| "5s".to_owned());
-        let pool = file("hosts_hook = '/etc/shoal/hosts'\nhosts = '3..12'");
-        let error = Settings::layered(flags(), env, pool).unwrap_err().to_string();
-        assert!(error.contains(variable), "{error}");
-    }
+    let variable = "SHOAL_HOSTS_SCALE_DOWN_DELAY";
+    let env = |name: &str| (name == variable).then(|| "5s".to_owned());
+    let pool = file("hosts_hook = '/etc/shoal/hosts'\nhosts = '3..12'");
+    let error = Settings::layered(flags(), env, pool).unwrap_err().to_string();
+    assert!(error.contains(variable), "{error}");
 }
 
 #[test]

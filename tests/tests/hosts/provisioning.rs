@@ -28,7 +28,11 @@ fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
     let mut bed = Testbed::up(4)?;
     let cloud = bed.host(0).directory().join("cloud");
     let hook = write_hook(&bed, &cloud)?;
-    let flags = ["--hosts=2..4".into(), format!("--hosts-hook={hook}"), "--hosts-calm=1m".into()];
+    let flags = [
+        "--hosts=2..4".into(),
+        format!("--hosts-hook={hook}"),
+        "--hosts-scale-down-delay=1m".into(),
+    ];
     let dry = [&flags[..], &["--hosts-dry-run".into()]].concat();
     bed.host_mut(0).shoal_settings().flags = dry;
     bed.shoal_up(2)?;

@@ -139,6 +139,13 @@ impl HostProbe {
                     .into(),
             );
         }
+        for setting in self.fact("settings").split_whitespace() {
+            if let Some(replacement) = shoal_settings::find_replacement(setting) {
+                return Err(format!(
+                    "its node has the setting {setting}, with which the new version does not start. Rename it to {replacement} in the configuration file. If it is a flag or a variable, rename that and restart the node"
+                ));
+            }
+        }
         Ok(Installation {
             node: self.node_id().to_owned(),
             machine: self.fact("machine").to_owned(),
@@ -374,6 +381,36 @@ mod tests {
             |version: &str| HostProbe::parse(&format!("{BARE}running={version}\nnode={{}}"));
         assert!(probe("shoal 0.4.0").installation().is_ok());
         assert!(probe("Docker version 28").installation().unwrap_err().contains("by hand"));
+    }
+
+    #[test]
+    fn a_removed_setting_is_found_before_an_upgrade() {
+        let script = crate::hosts::PROBE_SCRIPT;
+        let function = &script[script.find("list_settings() {").unwrap()..];
+        let function = &function[..function.find("\n}\n").unwrap() + 3];
+        let fact = script.lines().find(|line| line.contains("fact settings")).unwrap();
+        let script = format!(r#"fact() {{ echo "$1=$2"; }}; process=./exe; {function}{fact}"#);
+        for (flag, variable, key, is_refused) in [
+            ("--token=hunter2", "SHOAL_TOKEN=hunter2", "# hosts_calm = '1m'", false),
+            ("--hosts-calm=1m", "A=1", "", true),
+            ("--hosts-dry-run", "SHOAL_HOSTS_CALM=1m", "", true),
+            ("--hosts-dry-run", "A=1", "name = 'a'\r\n \"hosts_calm\" = '1m'", true),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let cmdline = format!("shoal\0up\0--config\0own.toml\0{flag}\0");
+            let environ = format!("{variable}\0");
+            for (name, text) in [("cmdline", &*cmdline), ("environ", &*environ), ("own.toml", key)]
+            {
+                std::fs::write(directory.path().join(name), text).unwrap();
+            }
+            let mut shell = std::process::Command::new("sh");
+            shell.args(["-c", &script]).env("as_root", "").current_dir(directory.path());
+            let facts = String::from_utf8(shell.output().unwrap().stdout).unwrap();
+            assert!(facts.contains("config") && !facts.contains("hunter2"), "{facts}");
+            let probe = HostProbe::parse(&format!("{BARE}running=shoal 0.7.0\n{facts}node={{}}"));
+            let refusal = probe.installation().err().unwrap_or_default();
+            assert_eq!(refusal.contains("hosts_scale_down_delay"), is_refused, "{facts}");
+        }
     }
 
     #[test]

@@ -30,11 +30,19 @@ if command -v dockerd >/dev/null 2>&1 || [ -e /snap/bin/docker ]; then fact dock
 if command -v docker >/dev/null 2>&1; then
     fact swarm "$($as_root docker -H unix:///var/run/docker.sock info --format '{{.Swarm.LocalNodeState}}' 2>/dev/null)"
 fi
+# Prints the names of the settings in the flags, the variables and the file of the process whose directory is $1, but no values.
+list_settings() {
+    words="$($as_root cat "$1/environ" "$1/cmdline" | tr '\0' '\n')"
+    file="$(printf '%s\n' "$words" | sed -n 's/^SHOAL_CONFIG=//p; s/^--config=//p; /^--config$/{n;p;}' | tail -n 1)"
+    printf '%s\n' "$words" | sed -n 's/^SHOAL_\([A-Z_]*\)=..*/\1/p; s/^--\([a-z-]*\).*/\1/p'
+    $as_root sed -n 's/^[^#[:alnum:]]*\([a-z_]*\)[^=[:alnum:]]*=.*/\1/p' "${file:-/etc/shoal/shoal.toml}"
+}
 process="/proc/$($as_root systemctl show --property MainPID --value shoal.service 2>/dev/null)/exe"
 if running="$($as_root readlink "$process" 2>/dev/null)"; then
     running="${running% (deleted)}"
     fact running_at "$running"
     fact running "$($as_root "$process" --version 2>/dev/null </dev/null | head -n 1)"
+    fact settings "$(list_settings "${process%/exe}" 2>/dev/null | tr '[:upper:]\n-' '[:lower:] _')"
     if dpkg-query --search "$running" >/dev/null 2>&1; then fact packaged yes; fi
     PATH="$PATH:${running%/*}"
 fi

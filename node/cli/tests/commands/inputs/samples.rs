@@ -185,7 +185,7 @@ pub fn settings() -> Vec<Vec<u8>> {
         "image_rate=20\nhttp_idle=60",
         "log='info,gossip=debug'",
         "http=':80'\nacme='https://a/b'\nacme_agree=true",
-        "hosts='3..9'\nhosts_hook='/a'\nhosts_calm='5m'",
+        "hosts='3..9'\nhosts_hook='/a'\nhosts_scale_down_delay='5m'",
         "api_tls=':2376'\napi_name='a.example,::1'\napi_read='unix:///b'\noffer_api='read'",
         "[labels]\ndisk='ssd'",
     ])
