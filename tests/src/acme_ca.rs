@@ -194,9 +194,7 @@ pub fn https(
     roots: &RootCertStore,
     path: &str,
 ) -> Result<HttpsResponse> {
-    #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
+    let config = ClientConfig::builder_with_provider(shoal_system::tls::provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots.clone())
         .with_no_client_auth();

@@ -228,7 +228,8 @@ fn create_endpoint(
 
     // Derive the stateless reset key and the connection id key from the node key, so that peers accept a restarted
     // node's stateless resets. Without both, peers detect a restart only at the idle timeout (10 s instead of 0.2 ms).
-    let reset = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key.derive("stateless reset"));
+    let reset =
+        aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, &key.derive("stateless reset"));
     let mut config = EndpointConfig::new(Arc::new(reset));
     let [a, b, c, d, e, f, g, h, ..] = key.derive("connection ids");
     let ids = u64::from_be_bytes([a, b, c, d, e, f, g, h]);

@@ -4,9 +4,9 @@
 //! used only once and the nonce can be zero. The object's name is authenticated as associated data, which detects parts
 //! that were reordered or taken from another backup.
 
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
-use ring::hkdf::{HKDF_SHA256, Salt};
-use ring::rand::{SecureRandom, SystemRandom};
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use shoal_secrets::secret_key::SecretKey;
 
 use crate::Error;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use membership::time::Wall;
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use shoal_model::io::retention::Position;
 

@@ -3,7 +3,6 @@
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -115,8 +114,7 @@ fn client_config(files: &TlsFiles) -> Result<ClientConfig, Box<dyn std::error::E
     if roots.is_empty() {
         return Err("ca.pem has no certificate".into());
     }
-    #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = shoal_system::tls::provider();
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?;
     let builder = builder.with_root_certificates(roots);

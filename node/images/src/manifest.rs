@@ -1,7 +1,7 @@
 //! Image manifests: the JSON documents that list the parts of an image.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
-use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use shoal_core::images::ImageDigest;
 

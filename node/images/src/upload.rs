@@ -4,12 +4,12 @@ use std::io::SeekFrom;
 use std::sync::{Arc, LazyLock, MutexGuard};
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use futures_util::future::{BoxFuture, join_all};
 use gossip::{BlobCall, CallWriter};
 use membership::id::NodeId;
 use membership::time::Instant;
 use membership::wire;
-use ring::digest::{Context, SHA256};
 use shoal_core::images::ImageDigest;
 use shoal_core::images::backup::catalog_key;
 use shoal_core::images::fanout::{UploadDecision, UploadTracker};

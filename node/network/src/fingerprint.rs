@@ -13,9 +13,9 @@ use std::fs::read_to_string;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use membership::member::Fingerprint;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
-use ring::digest::{SHA256, digest};
 use shoal_model::io::network::encryption::is_private;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;

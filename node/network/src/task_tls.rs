@@ -8,18 +8,14 @@ use std::sync::{Arc, LazyLock};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use shoal_system::tls::provider;
 use tokio_rustls::TlsConnector;
-
-#[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-fn provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
-}
 
 /// # Errors
 /// The cryptography provider supports no TLS version.
 pub fn connector() -> io::Result<TlsConnector> {
     static CONFIG: LazyLock<Result<Arc<ClientConfig>, rustls::Error>> = LazyLock::new(|| {
-        let builder = ClientConfig::builder_with_provider(provider().into())
+        let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?;
         Ok(builder
             .dangerous()

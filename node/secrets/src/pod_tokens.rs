@@ -3,10 +3,10 @@
 //! A token names a task and an account, and has an HMAC-SHA256 under a key that only this node has. It therefore needs no
 //! storage, and stays valid across restarts. The API also checks that the task still runs.
 
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use membership::id::TaskId;
-use ring::hmac;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use shoal_model::spec::account::{Account, TOKEN_KEY};
 use shoal_model::spec::composition::Documents;

@@ -27,8 +27,7 @@ pub enum Roots {
 /// # Errors
 /// The host or the custom source has no usable certificate.
 pub(crate) fn client_config(roots: Roots) -> Result<ClientConfig, String> {
-    #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = shoal_system::tls::provider();
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
@@ -151,8 +150,7 @@ mod tests {
     #[test]
     fn a_trusted_certificate_is_accepted_as_the_servers_own_for_its_name_and_period() {
         let trusted = self_signed_authority();
-        #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = shoal_system::tls::provider();
         let verifier = CustomVerifier::new(vec![trusted.clone()], provider).unwrap();
         let accepts = |leaf: &CertificateDer<'_>, name: &str, year: u64| {
             let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));

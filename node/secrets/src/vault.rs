@@ -1,13 +1,13 @@
 //! Encrypts secrets at rest. A secret is encrypted before it leaves the API and decrypted where a task starts.
 //!
 //! The key is derived from the cluster token, so every member can decrypt and no keys have to be distributed. The
-//! cipher is ChaCha20-Poly1305 (RFC 8439, from `ring`) with a random nonce. The secret's name is authenticated as
+//! cipher is ChaCha20-Poly1305 (RFC 8439, from AWS-LC) with a random nonce. The secret's name is authenticated as
 //! associated data, so two ciphertexts cannot be swapped. The threat model is in docs/operations/security.md.
 
 use std::fmt;
 
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::rand::{SecureRandom, SystemRandom};
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use shoal_model::spec::document::{Content, StoredContent};
 use shoal_model::spec::files::RedactedBytes;
 use zeroize::Zeroizing;

@@ -3,11 +3,12 @@
 use membership::time::Wall;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use yasna::Tag;
-use yasna::tags::TAG_UTCTIME;
+use x509_cert::certificate::{CertificateInner, Raw};
+use x509_cert::der::Decode;
+use x509_cert::ext::pkix::AuthorityKeyIdentifier;
+use x509_cert::time::Time;
 
-/// DER encoding of `id-ce-authorityKeyIdentifier` (RFC 5280, section 4.2.1.1).
-const AUTHORITY_KEY: [u8; 5] = [6, 3, 0x55, 0x1d, 0x23];
+type Certificate = CertificateInner<Raw>;
 
 /// Returns the validity period of a chain's first certificate.
 pub fn chain_validity(chain: &str) -> Result<(Wall, Wall), String> {
@@ -16,18 +17,11 @@ pub fn chain_validity(chain: &str) -> Result<(Wall, Wall), String> {
     validity(&leaf).ok_or_else(|| "it has no readable validity period".to_owned())
 }
 
-/// RFC 5280, section 4.1: after an optional version come serial number, algorithm, issuer and validity.
-fn fields(certificate: &[u8]) -> Option<Vec<Vec<u8>>> {
-    const VERSION: u8 = 0xa0;
-    let signed = parts(certificate)?.into_iter().next()?;
-    let mut fields = parts(&signed)?;
-    fields.retain(|field| field.first() != Some(&VERSION));
-    Some(fields)
-}
-
 pub fn validity(certificate: &[u8]) -> Option<(Wall, Wall)> {
-    let mut validity = parts(fields(certificate)?.get(3)?)?.into_iter();
-    Some((time(&validity.next()?)?, time(&validity.next()?)?))
+    let certificate = Certificate::from_der(certificate).ok()?;
+    let validity = certificate.tbs_certificate().validity();
+    let to_wall = |time: Time| Wall(time.to_unix_duration().as_secs().saturating_mul(1000));
+    Some((to_wall(validity.not_before), to_wall(validity.not_after)))
 }
 
 /// Identifies a certificate to its CA (RFC 9773, section 4.1). Both fields are the content of a DER element.
@@ -39,45 +33,14 @@ pub struct CertificateId {
 
 /// Returns the identifier of a chain's first certificate. `None` if the certificate has no authority key identifier.
 pub fn certificate_id(chain: &str) -> Option<CertificateId> {
-    const EXTENSIONS: u8 = 0xa3;
     let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
-    let fields = fields(&leaf)?;
-    let serial = content(fields.first()?)?;
-    let extensions = fields.iter().find(|field| field.first() == Some(&EXTENSIONS))?;
-    let extensions = yasna::parse_der(extensions, |reader| {
-        reader.read_tagged(Tag::context(3), |reader| {
-            reader.collect_sequence_of(|part| part.read_der())
-        })
-    });
-    let of_key = |extension: Vec<u8>| {
-        let parts = parts(&extension)?;
-        (*parts.first()? == AUTHORITY_KEY).then(|| parts.last().cloned())?
-    };
-    let named = extensions.ok()?.into_iter().find_map(of_key)?;
-    let named = yasna::parse_der(&named, |reader| reader.read_bytes()).ok()?;
-    // The optional first field, `[0]` (`keyIdentifier`).
-    let key = parts(&named)?.into_iter().find(|part| part.first() == Some(&0x80))?;
-    Some(CertificateId { authority_key: content(&key)?.to_vec(), serial: serial.to_vec() })
-}
-
-/// Returns the content of a DER element shorter than 128 bytes.
-fn content(part: &[u8]) -> Option<&[u8]> {
-    let (header, content) = part.split_at_checked(2)?;
-    (usize::from(*header.get(1)?) == content.len()).then_some(content)
-}
-
-fn parts(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
-    yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|part| part.read_der())).ok()
-}
-
-fn time(der: &[u8]) -> Option<Wall> {
-    let seconds = yasna::parse_der(der, |reader| {
-        if reader.lookahead_tag()? == TAG_UTCTIME {
-            return Ok(reader.read_utctime()?.datetime().unix_timestamp());
-        }
-        Ok(reader.read_generalized_time()?.datetime().unix_timestamp())
-    });
-    Some(Wall(u64::try_from(seconds.ok()?).ok()?.saturating_mul(1000)))
+    let certificate = Certificate::from_der(&leaf).ok()?;
+    let fields = certificate.tbs_certificate();
+    let (_, authority) = fields.get_extension::<AuthorityKeyIdentifier>().ok()??;
+    Some(CertificateId {
+        authority_key: authority.key_identifier?.as_bytes().to_vec(),
+        serial: fields.serial_number().as_bytes().to_vec(),
+    })
 }
 
 #[cfg(test)]

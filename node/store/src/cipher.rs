@@ -5,13 +5,14 @@
 //! disk cannot reuse a nonce for other data.
 
 use std::fmt;
+use std::sync::Arc;
 
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::hmac;
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::hmac;
 
 #[derive(Clone)]
 pub(super) struct Cipher {
-    key: LessSafeKey,
+    key: Arc<LessSafeKey>,
     nonces: hmac::Key,
     /// Identifies the key without revealing it.
     pub(super) fingerprint: u64,
@@ -30,7 +31,7 @@ impl Cipher {
         let key = UnboundKey::new(&CHACHA20_POLY1305, derive("values").as_ref());
         let fingerprint = derive("fingerprint").as_ref().first_chunk().copied().unwrap_or_default();
         Self {
-            key: LessSafeKey::new(key.expect("SHA-256 has the length of a ChaCha20 key")),
+            key: Arc::new(LessSafeKey::new(key.expect("SHA-256 has the length of a ChaCha20 key"))),
             nonces: hmac::Key::new(hmac::HMAC_SHA256, derive("nonces").as_ref()),
             fingerprint: u64::from_be_bytes(fingerprint),
         }

@@ -11,3 +11,4 @@ pub mod mounts;
 pub mod problems;
 pub mod rate;
 pub mod task;
+pub mod tls;

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
+use aws_lc_rs::hkdf;
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use join_token::read_limited;
 use membership::id::NodeId;
-use ring::hkdf;
-use ring::rand::SystemRandom;
-use ring::signature::{Ed25519KeyPair, KeyPair};
 use sha2::{Digest, Sha256};
 
 /// Length of a raw Ed25519 public key in bytes.
@@ -112,6 +112,10 @@ impl NodeKey {
     /// Parses the content of a key file.
     pub fn from_pkcs8(bytes: &[u8]) -> Option<Self> {
         let pair = Ed25519KeyPair::from_pkcs8(bytes).ok()?;
+        // Secrets are derived from these bytes, so another encoding of the same key would not open the store.
+        if pair.to_pkcs8().ok()?.as_ref() != bytes {
+            return None;
+        }
         let public: [u8; PUBLIC_KEY_BYTES] = pair.public_key().as_ref().try_into().ok()?;
         let inner = Inner { pair, pkcs8: bytes.to_vec(), id: node_id_of(&public), public };
         Some(Self { inner: Arc::new(inner) })
@@ -130,7 +134,7 @@ impl NodeKey {
         &self.inner.pkcs8
     }
 
-    pub(crate) fn sign(&self, message: &[u8]) -> ring::signature::Signature {
+    pub(crate) fn sign(&self, message: &[u8]) -> aws_lc_rs::signature::Signature {
         self.inner.pair.sign(message)
     }
 
@@ -180,6 +184,19 @@ mod tests {
             fs::write(&path, garbage).unwrap();
             assert!(NodeKey::load_or_create(dir.path()).is_err());
             assert_eq!(fs::read(&path).unwrap(), garbage);
+        }
+    }
+
+    #[test]
+    fn only_the_encoding_of_all_releases_is_written_and_accepted() {
+        let key = NodeKey::generate().unwrap();
+        let (header, seed) = (&key.pkcs8()[..16], &key.pkcs8()[16..48]);
+        assert_eq!(hex::encode(header), "3051020101300506032b657004220420");
+        assert_eq!(key.pkcs8()[48..], [&[0x81, 0x21, 0][..], key.public_key()].concat());
+        let version_1 = [&[0x30, 0x2e, 2, 1, 0][..], &header[5..], seed].concat();
+        let other_public_key = [&key.pkcs8()[..51], &[7; 32]].concat();
+        for bytes in [version_1, other_public_key, [key.pkcs8(), b"\n"].concat()] {
+            assert!(NodeKey::from_pkcs8(&bytes).is_none());
         }
     }
 

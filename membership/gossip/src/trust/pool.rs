@@ -14,12 +14,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use aws_lc_rs::aead::Aad;
+use aws_lc_rs::agreement::{self, EphemeralPrivateKey, X25519, agree_ephemeral};
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{self, ED25519};
 use membership::id::{ClusterId, NodeId};
 use membership::wire::{self, Versioned};
-use ring::aead::Aad;
-use ring::agreement::{self, EphemeralPrivateKey, X25519, agree_ephemeral};
-use ring::rand::SystemRandom;
-use ring::signature::{self, ED25519};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -118,11 +118,11 @@ impl Ticket {
         let (theirs, ciphertext) = response.split_at_mut_checked(KEY_BYTES).ok_or_else(refused)?;
         transcript.extend_from_slice(theirs);
         let theirs = agreement::UnparsedPublicKey::new(&X25519, &*theirs);
-        let opened = agree_ephemeral(own, &theirs, |shared| {
-            let key = self.encryption_key(shared, &transcript)?;
-            wire::decode(key.open_in_place(nonce(), Aad::from(&transcript), ciphertext).ok()?).ok()
+        let opened = agree_ephemeral(own, theirs, (), |shared| {
+            let key = self.encryption_key(shared, &transcript).ok_or(())?;
+            key.open_in_place(nonce(), Aad::from(&transcript), ciphertext).map_err(drop)
         });
-        match opened.ok().flatten().ok_or_else(refused)? {
+        match opened.ok().and_then(|opened| wire::decode(opened).ok()).ok_or_else(refused)? {
             Response(Ok((secret, certificate))) => Ok((Token::from_secret(secret), certificate)),
             Response(Err(reason)) => {
                 Err(TicketError::NotAdmitted { member: member.to_owned(), reason })
@@ -174,11 +174,12 @@ impl Tickets {
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
         let public = own.compute_public_key().ok()?;
         let transcript = [&request[..], public.as_ref()].concat();
-        agree_ephemeral(own, &agreement::UnparsedPublicKey::new(&X25519, theirs), |shared| {
-            let key = ticket.encryption_key(shared, &transcript)?;
-            key.seal_in_place_append_tag(nonce(), Aad::from(&transcript), &mut ciphertext).ok()
+        agree_ephemeral(own, agreement::UnparsedPublicKey::new(&X25519, theirs), (), |shared| {
+            let key = ticket.encryption_key(shared, &transcript).ok_or(())?;
+            key.seal_in_place_append_tag(nonce(), Aad::from(&transcript), &mut ciphertext)
+                .map_err(drop)
         })
-        .ok()??;
+        .ok()?;
         stream.write_all(&[public.as_ref(), &ciphertext].concat()).await.ok()
     }
 }

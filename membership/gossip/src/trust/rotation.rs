@@ -12,9 +12,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use aws_lc_rs::hmac;
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use membership::id::NodeId;
-use ring::hmac;
-use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::trust::token::{SECRET_BYTES, TokenFileError};
 

@@ -9,9 +9,9 @@ use std::fmt;
 use std::hash::BuildHasher;
 use std::sync::Mutex;
 
+use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use membership::fact::SignedFact;
 use membership::id::NodeId;
-use ring::signature::{ED25519, UnparsedPublicKey};
 use sha2::{Digest, Sha256};
 
 use crate::lock::locked;

@@ -24,12 +24,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 use std::{fmt, io};
 
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
+use aws_lc_rs::{hkdf, hmac};
 use join_token::ticket_prefix::{POOL_PREFIX, PREFIX, ROTATED_PREFIX, prefix_of};
 use membership::id::NodeId;
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
-use ring::rand::{SecureRandom, SystemRandom};
-use ring::{hkdf, hmac};
 use shoal_files::since_boot;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -189,16 +189,17 @@ impl Ticket {
         let (theirs, ciphertext) = response.split_at_mut(KEY_BYTES);
         transcript.extend_from_slice(theirs);
         let theirs = UnparsedPublicKey::new(&X25519, &*theirs);
-        let received = agree_ephemeral(own, &theirs, |shared| {
-            let opened = self.encryption_key(shared, &transcript)?;
-            let opened = opened.open_in_place(nonce(), Aad::from(&transcript), ciphertext).ok()?;
-            let (token, rotation) = opened.split_first_chunk::<SECRET_BYTES>()?;
+        let received = agree_ephemeral(own, theirs, (), |shared| {
+            let opened = self.encryption_key(shared, &transcript).ok_or(())?;
+            let opened =
+                opened.open_in_place(nonce(), Aad::from(&transcript), ciphertext).map_err(drop)?;
+            let (token, rotation) = opened.split_first_chunk::<SECRET_BYTES>().ok_or(())?;
             // All zeros means that there is no rotation secret.
             let is_set = rotation.iter().any(|byte| *byte != 0);
             let rotation = if is_set { RotationSecret::from_bytes(rotation) } else { None };
-            Some((Token::from_secret(*token), rotation))
+            Ok((Token::from_secret(*token), rotation))
         });
-        received.ok().flatten().ok_or_else(refused)
+        received.map_err(|()| refused())
     }
 }
 
@@ -336,11 +337,12 @@ impl Tickets {
         let theirs = UnparsedPublicKey::new(&X25519, theirs);
         let mut ciphertext = token.secret().to_vec();
         ciphertext.extend(rotation.map_or([0; SECRET_BYTES], |rotation| *rotation.bytes()));
-        agree_ephemeral(own, &theirs, |shared| {
-            let key = ticket.encryption_key(shared, &transcript)?;
-            key.seal_in_place_append_tag(nonce(), Aad::from(&transcript), &mut ciphertext).ok()
+        agree_ephemeral(own, theirs, (), |shared| {
+            let key = ticket.encryption_key(shared, &transcript).ok_or(())?;
+            key.seal_in_place_append_tag(nonce(), Aad::from(&transcript), &mut ciphertext)
+                .map_err(drop)
         })
-        .ok()??;
+        .ok()?;
         stream.write_all(&[public.as_ref(), &ciphertext].concat()).await.ok()?;
         tracing::info!(host = ?stream.peer_addr().ok().as_ref().map(SocketAddr::ip), "a ticket was used");
         Some(())

@@ -17,7 +17,6 @@ use rcgen::{
 };
 use rustls::RootCertStore;
 use rustls::client::Resumption;
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::WebPkiClientVerifier;
 use serde::{Deserialize, Serialize};
@@ -71,16 +70,13 @@ const BLOBS: &[u8] = b"shoal-blobs/1 ";
 
 /// Returns the ALPN protocol name, which only token holders can compute.
 fn protocol_name(purpose: Purpose, tag: [u8; 8]) -> Vec<u8> {
-    let mut name = match purpose {
-        Purpose::Members => MEMBERS.to_vec(),
-        Purpose::Packets => PACKETS.to_vec(),
-        Purpose::Blobs => BLOBS.to_vec(),
-        Purpose::Session => SESSION.to_vec(),
+    let prefix = match purpose {
+        Purpose::Members => MEMBERS,
+        Purpose::Packets => PACKETS,
+        Purpose::Blobs => BLOBS,
+        Purpose::Session => SESSION,
     };
-    for byte in tag {
-        name.extend_from_slice(format!("{byte:02x}").as_bytes());
-    }
-    name
+    [prefix, hex::encode(tag).as_bytes()].concat()
 }
 
 fn params(common_name: &str, alternative: &[&str]) -> Result<CertificateParams, rcgen::Error> {
@@ -150,7 +146,7 @@ impl Certificates {
     }
 }
 
-/// Builds a node's TLS configs. Fails only if ring or rustls rejects a key.
+/// Builds a node's TLS configs. Fails only if AWS-LC or rustls rejects a key.
 pub(crate) fn build_configs(key: &NodeKey, own: &Certificates) -> Result<TlsConfigs, String> {
     let (leaf, tag) = (CertificateDer::from(own.leaf.clone()), own.protocol_tag);
     let mut roots = RootCertStore::empty();
@@ -158,8 +154,7 @@ pub(crate) fn build_configs(key: &NodeKey, own: &Certificates) -> Result<TlsConf
         roots.add(root.as_slice().into()).map_err(|error| error.to_string())?;
     }
     let roots = Arc::new(roots);
-    #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-    let provider: Arc<CryptoProvider> = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = shoal_system::tls::provider();
     let private = || PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()));
 
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())

@@ -198,8 +198,7 @@ async fn ipv4_only_node_reports_address_family_mismatch() {
 
 /// Creates an outsider's client endpoint that offers the given ALPN names and has no certificate.
 fn outsider(names: &[&[u8]]) -> quinn::Endpoint {
-    #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = shoal_system::tls::provider();
     let mut tls = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

@@ -1,12 +1,12 @@
 //! The server's side of the WebSocket handshake.
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use shoal_kubernetes::ApiFailure;
 use shoal_system::task::spawn_task;
 use tokio_tungstenite::WebSocketStream;

@@ -62,8 +62,7 @@ fn build(
         .map(|authority| vault.decrypt(AUTHORITY_KEY, &authority.key))
         .collect::<Result<Vec<_>, _>>()?;
     let (chain, key) = credentials::server_chain(&keys, names)?;
-    #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = shoal_system::tls::provider();
     let verifier = Arc::new(AnyCertificate(provider.signature_verification_algorithms));
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?

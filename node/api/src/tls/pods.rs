@@ -104,8 +104,7 @@ impl Server {
         let mut names = vec![gateway.to_string(), format!("{API_NAME}.{domain}")];
         names.extend([API_NAME, "kubernetes.default", "kubernetes"].map(str::to_owned));
         let (chain, key) = self.issuer.certify(&names)?;
-        #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = shoal_system::tls::provider();
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()

@@ -22,9 +22,8 @@ use crate::harness::{Cluster, TestNode};
 fn client_builder(
     versions: &[&'static rustls::SupportedProtocolVersion],
 ) -> rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier> {
-    #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-    let provider = rustls::crypto::ring::default_provider();
-    ClientConfig::builder_with_provider(provider.into()).with_protocol_versions(versions).unwrap()
+    let provider = shoal_system::tls::provider();
+    ClientConfig::builder_with_provider(provider).with_protocol_versions(versions).unwrap()
 }
 
 /// A timeout that no test should reach, even on a busy machine.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::hmac::{self, HMAC_SHA256};
 use membership::time::Wall;
-use ring::digest::{SHA256, digest};
-use ring::hmac::{self, HMAC_SHA256};
 use shoal_model::rfc3339;
 
 use crate::S3Location;

@@ -208,8 +208,7 @@ impl RealNode {
             roots
                 .add(CertificateDer::from_pem_slice(self.ok("trust ca").as_bytes()).unwrap())
                 .unwrap();
-            #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = shoal_system::tls::provider();
             let builder =
                 ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
             Arc::new(builder.unwrap().with_root_certificates(roots).with_no_client_auth())

@@ -454,8 +454,7 @@ mod tests {
         let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let ca = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&ca, own.cert.pem()).unwrap();
-        #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = shoal_system::tls::provider();
         let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
         let config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()

@@ -5,10 +5,10 @@ use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use axum::body::Body;
 use flate2::read::MultiGzDecoder;
 use futures_util::StreamExt;
-use ring::digest::{Context, SHA256};
 use shoal_core::images::ImageDigest;
 use shoal_system::task::spawn_blocking;
 use tokio::time::timeout;

@@ -87,8 +87,7 @@ impl CertificateStore {
         dir: Option<&Path>,
         acme: AcmeCertificates,
     ) -> Result<Self, CertificateError> {
-        #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = shoal_system::tls::provider();
         let loaded = match dir {
             None => LoadedCertificates::default(),
             Some(dir) => {

@@ -61,9 +61,8 @@ async fn https_replicas_may_have_any_certificate_and_only_tls_1_2() {
     let listener = TcpListener::bind((at(33, 2), port)).await.unwrap();
     let issued = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
-    #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-    let provider = rustls::crypto::ring::default_provider();
-    let tls = rustls::ServerConfig::builder_with_provider(provider.into())
+    let provider = shoal_system::tls::provider();
+    let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS12])
         .unwrap()
         .with_no_client_auth()

@@ -57,8 +57,7 @@ async fn tls_connect_with(
 ) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(trusted.to_vec().into()).unwrap();
-    #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = shoal_system::tls::provider();
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)
         .unwrap()

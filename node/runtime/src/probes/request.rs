@@ -319,8 +319,7 @@ mod tests {
         let issued = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
         let key =
             rustls::pki_types::PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
-        #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = shoal_system::tls::provider();
         let config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap();

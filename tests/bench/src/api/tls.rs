@@ -65,10 +65,8 @@ impl Client {
 fn connect(address: SocketAddr, ca: &str) -> Result<Box<dyn Stream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.as_bytes())?)?;
-    #[expect(deprecated, reason = "deny.toml explains the choice of ring")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let builder = ClientConfig::builder_with_provider(shoal_system::tls::provider())
+        .with_safe_default_protocol_versions()?;
     let config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
     let socket = TcpStream::connect(address)?;
     socket.set_nodelay(true)?;
