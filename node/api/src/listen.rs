@@ -13,6 +13,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, OptionFuture};
+use procfs::process::Process;
 use shoal_system::lock::locked;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
@@ -335,9 +336,7 @@ async fn serve_trusted(
 /// The user id of a socket's client, and the one with which it logged in before any `sudo`.
 pub(super) fn describe_peer(stream: &UnixStream) -> String {
     let Ok(peer) = stream.peer_cred() else { return "unknown uid".to_owned() };
-    let login =
-        peer.pid().and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/loginuid")).ok());
-    match login.and_then(|text| text.trim().parse::<u32>().ok()) {
+    match peer.pid().and_then(|pid| Process::new(pid).ok()?.loginuid().ok()) {
         Some(login) if login != u32::MAX && login != peer.uid() => {
             format!("uid {}, login uid {login}", peer.uid())
         }

@@ -4,10 +4,10 @@
 //! `data-root` does not move. No API of the engine names it, and flags or imported files can override containerd's
 //! configuration file, so it is derived from the database that containerd has open.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use procfs::process::{FDTarget, Process};
 use shoal_engine::features::EngineFeatures;
 use shoal_system::task::spawn_blocking;
 use tokio::net::UnixStream;
@@ -38,14 +38,18 @@ async fn find_server(socket: &Path) -> Option<i32> {
 }
 
 fn find_root(pid: i32) -> Option<PathBuf> {
-    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-    let mut files = descriptors.filter_map(|descriptor| descriptor.path().read_link().ok());
-    let database = files.find(|file| file.ends_with(DATABASE))?;
+    let database =
+        Process::new(pid).ok()?.fd().ok()?.flatten().find_map(|file| match file.target {
+            FDTarget::Path(path) if path.ends_with(DATABASE) => Some(path),
+            _ => None,
+        })?;
     database.ancestors().nth(2).map(Path::to_owned)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[tokio::test]

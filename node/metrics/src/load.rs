@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use futures_util::StreamExt;
 use membership::time::{Millis, Wall};
 use membership::wire::Versioned;
+use procfs::{CpuTime, Current, CurrentSI, KernelStats, Meminfo, Uptime, ticks_per_second};
 use shoal_engine::DockerClient;
 use shoal_model::io::answers::TaskInfo;
 use shoal_model::slot::TaskState;
 
-use super::usage::{self, TICKS_PER_SECOND, Usage};
+use super::usage::{self, Usage};
 use super::{Gauges, HostLoad, MAX_CONCURRENT_QUERIES, TaskLoad};
 
 /// Tasks that failed within this time are counted.
@@ -74,29 +75,20 @@ async fn of_task(engine: Option<&DockerClient>, task: &TaskInfo) -> Option<Usage
 }
 
 pub(super) fn uptime_ms() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/uptime").ok()?;
-    let seconds: f64 = text.split_whitespace().next()?.parse().ok()?;
-    Some((seconds * 1_000.0) as u64)
+    u64::try_from(Uptime::current().ok()?.uptime_duration().as_millis()).ok()
 }
 
 /// Busy CPU time of all cores in microseconds: user, nice, system, irq and softirq. Excludes idle and iowait.
 pub(super) fn busy_cpu_us() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/stat").ok()?;
-    let all: Vec<u64> =
-        text.lines().next()?.split_whitespace().skip(1).map_while(|n| n.parse().ok()).collect();
-    let ticks: u64 = [0, 1, 2, 5, 6].into_iter().filter_map(|index| all.get(index)).sum();
-    Some((ticks as f64 / TICKS_PER_SECOND * 1e6) as u64)
+    let CpuTime { user, nice, system, irq, softirq, .. } = KernelStats::current().ok()?.total;
+    let ticks = user + nice + system + irq.unwrap_or(0) + softirq.unwrap_or(0);
+    Some(ticks * (1_000_000 / ticks_per_second()))
 }
 
 /// Used and total memory, in bytes.
 pub(super) fn memory() -> Option<(u64, u64)> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let of = |name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
-    };
-    let total = of("MemTotal:")?;
-    Some((total.saturating_sub(of("MemAvailable:")?), total))
+    let memory = Meminfo::current().ok()?;
+    Some((memory.mem_total.saturating_sub(memory.mem_available?), memory.mem_total))
 }
 
 #[cfg(test)]

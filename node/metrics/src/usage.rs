@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use hyper::Method;
+use procfs::process::Process;
+use procfs::{ProcessCGroup, page_size, ticks_per_second};
 use shoal_engine::DockerClient;
 use shoal_system::lock::locked;
 
@@ -18,9 +20,6 @@ static CGROUP_CACHE: Mutex<BTreeMap<String, Cgroups>> = Mutex::new(BTreeMap::new
 const MAX_CACHED: usize = 4096;
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
-
-/// `USER_HZ`: Linux always reports process times in hundredths of a second.
-pub(super) const TICKS_PER_SECOND: f64 = 100.0;
 
 /// A container's accumulated CPU time and current memory usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -73,48 +72,45 @@ async fn with_cgroups<T>(
 
 /// A process's usage, including the CPU time of its exited children.
 pub(super) fn of_process(pid: u32) -> Option<Usage> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // Parse after the parenthesised name, which may contain any character. The state is field 3.
-    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-    let ticks: u64 = (14..=17).filter_map(field).sum();
-    let memory_bytes = field(24)? * page_bytes();
-    Some(Usage { cpu_seconds: ticks as f64 / TICKS_PER_SECOND, memory_bytes })
-}
-
-pub(super) fn page_bytes() -> u64 {
-    let size = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE);
-    size.ok().flatten().and_then(|size| u64::try_from(size).ok()).unwrap_or(4096)
+    let stat = Process::new(i32::try_from(pid).ok()?).ok()?.stat().ok()?;
+    let ticks = (stat.utime + stat.stime).saturating_add_signed(stat.cutime + stat.cstime);
+    let cpu_seconds = ticks as f64 / ticks_per_second() as f64;
+    Some(Usage { cpu_seconds, memory_bytes: stat.rss * page_size() })
 }
 
 /// Finds a container's cgroups. The pid may have been reused, so the cgroup path must contain the container's id.
-fn groups_of(pid: u32, container: &str) -> Option<Cgroups> {
-    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-    let groups = Some(groups).filter(|groups| groups.contains(container))?;
-    parse_cgroups(Path::new(CGROUP_ROOT), &groups, container)
+fn groups_of(pid: i32, container: &str) -> Option<Cgroups> {
+    let groups = Process::new(pid).ok()?.cgroups().ok()?.0;
+    if !groups.iter().any(|group| group.pathname.contains(container)) {
+        return None;
+    }
+    locate_cgroups(Path::new(CGROUP_ROOT), &groups, container)
 }
 
-async fn init_pid(engine: &DockerClient, container: &str) -> Option<u32> {
+async fn init_pid(engine: &DockerClient, container: &str) -> Option<i32> {
     let path = format!("/containers/{container}/json");
     let (_, found) = engine.json(Method::GET, &path, None).await.ok()?;
-    u32::try_from(found["State"]["Pid"].as_u64()?).ok().filter(|pid| *pid != 0)
+    i32::try_from(found["State"]["Pid"].as_u64()?).ok().filter(|pid| *pid != 0)
 }
 
-fn parse_cgroups(mounted: &Path, groups: &str, container: &str) -> Option<Cgroups> {
-    let below = |dir: &str, path: &str| {
-        let path = shoal_volume_sync::container_group(path, |part| part.contains(container));
-        mounted.join(dir).join(path.trim_start_matches('/'))
+fn locate_cgroups(mounted: &Path, groups: &[ProcessCGroup], container: &str) -> Option<Cgroups> {
+    let directory = |group: &ProcessCGroup| {
+        let path =
+            shoal_volume_sync::container_group(&group.pathname, |part| part.contains(container));
+        mounted.join(group.controllers.join(",")).join(path.trim_start_matches('/'))
     };
-    let line = |controller: &str| {
-        groups.lines().find_map(|line| {
-            let (_, rest) = line.split_once(':')?;
-            let (names, path) = rest.split_once(':')?;
-            names.split(',').any(|name| name == controller).then(|| below(names, path))
-        })
+    let with = |controller: &str| {
+        groups.iter().find(|group| group.controllers.iter().any(|name| name == controller))
     };
-    match (line("cpuacct"), line("memory")) {
-        (Some(cpu), Some(memory)) => Some(Cgroups::Legacy { cpu, memory }),
-        _ => line("").map(Cgroups::Unified),
+    match (with("cpuacct"), with("memory")) {
+        (Some(cpu), Some(memory)) => {
+            Some(Cgroups::Legacy { cpu: directory(cpu), memory: directory(memory) })
+        }
+        _ => groups
+            .iter()
+            .find(|group| group.controllers.is_empty())
+            .map(directory)
+            .map(Cgroups::Unified),
     }
 }
 
@@ -178,7 +174,13 @@ fn read(groups: &Cgroups) -> Option<Usage> {
 
 #[cfg(test)]
 mod tests {
+    use procfs::{FromRead, ProcessCGroups};
+
     use super::*;
+
+    fn parse_cgroups(mounted: &Path, text: &str, container: &str) -> Option<Cgroups> {
+        locate_cgroups(mounted, &ProcessCGroups::from_read(text.as_bytes()).unwrap().0, container)
+    }
 
     fn write(dir: &Path, files: &[(&str, &str)]) {
         std::fs::create_dir_all(dir).unwrap();
@@ -218,6 +220,6 @@ mod tests {
         let lines = "5:memory:/docker/1a\n4:cpu,cpuacct:/docker/1a\n0::/docker/1a\n";
         let groups = parse_cgroups(root.path(), lines, "1a").unwrap();
         assert_eq!(read(&groups), Some(Usage { cpu_seconds: 1.5, memory_bytes: 400 }));
-        assert_eq!(parse_cgroups(root.path(), "nothing", "1a"), None);
+        assert_eq!(parse_cgroups(root.path(), "3:pids:/docker/1a\n", "1a"), None);
     }
 }

@@ -65,6 +65,7 @@ fn ip_of(entry: &InterfaceAddress) -> Option<IpAddr> {
     }
 }
 
+/// procfs would lose the long hardware addresses of InfiniBand, and one entry that it cannot parse fails the whole table.
 fn read_router(device: &str) -> Option<u64> {
     let gateway = find_gateway(&read_to_string("/proc/net/route").ok()?, device)?;
     let neighbours = read_to_string("/proc/net/arp").ok()?;

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use procfs::process::{LimitValue, Process};
+use procfs::{Current, Meminfo};
 use shoal_system::lock::locked;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -49,7 +51,7 @@ impl ConnectionLimiter {
 
     /// Derives the limit from the open file limit and the host's memory.
     pub(super) fn for_ingress() -> Self {
-        let memory = read_number("/proc/meminfo", "MemTotal:").map(|kib| kib.saturating_mul(1024));
+        let memory = Meminfo::current().ok().and_then(|memory| memory.mem_total.try_into().ok());
         Self::with_limit(derive_limit(read_file_limit(), memory))
     }
 
@@ -124,13 +126,10 @@ impl Drop for ConnectionPermit {
 }
 
 fn read_file_limit() -> Option<usize> {
-    read_number("/proc/self/limits", "Max open files")
-}
-
-/// Returns the first number after `label` in a file of `/proc`.
-fn read_number(path: &str, label: &str) -> Option<usize> {
-    let text = std::fs::read_to_string(path).ok()?;
-    text.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()?.parse().ok()
+    match Process::myself().ok()?.limits().ok()?.max_open_files.soft_limit {
+        LimitValue::Value(limit) => limit.try_into().ok(),
+        LimitValue::Unlimited => None,
+    }
 }
 
 /// `None` stands for an unlimited or unknown amount.

@@ -3,8 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
+use procfs::net::{TcpNetEntries, UdpNetEntries, UdpState};
+use procfs::process::{FDTarget, all_processes};
+use procfs::{FromReadSI, current_system_info};
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::slot::Protocol;
 use shoal_packet_rules::withheld::Listener;
@@ -13,16 +16,9 @@ use tokio::task::spawn_blocking;
 use super::sock_diag::list_tcp_listeners;
 
 /// The kernel's socket tables for this thread's network namespace, which tests change.
-const SOCKET_TABLES: [(&str, Protocol); 5] = [
-    ("/proc/thread-self/net/tcp", Protocol::Tcp),
-    ("/proc/thread-self/net/tcp6", Protocol::Tcp),
-    ("/proc/thread-self/net/udp", Protocol::Udp),
-    ("/proc/thread-self/net/udp6", Protocol::Udp),
-    ("/proc/thread-self/net/sctp/eps", Protocol::Sctp),
-];
-/// The kernel's state codes for a listening TCP socket and an unconnected UDP socket.
+const TABLES: &str = "/proc/thread-self/net";
+/// The kernel's state codes for listening sockets.
 const TCP_LISTEN: &str = "0A";
-const UDP_UNCONNECTED: &str = "07";
 const SCTP_LISTEN: &str = "10";
 
 /// Caches socket owners, because finding them requires scanning every process.
@@ -65,29 +61,36 @@ impl SocketOwners {
 
 /// Returns all listeners with the inodes of their sockets.
 fn list_listeners(protocol: Protocol) -> Vec<(u64, Listener)> {
-    if protocol == Protocol::Tcp
-        && let Ok(sockets) = list_tcp_listeners()
-    {
-        let convert = |(socket, addr)| (socket, listener_at(addr, protocol));
-        return sockets.into_iter().map(convert).collect();
-    }
-    read_socket_tables(protocol)
+    let sockets = match protocol {
+        Protocol::Tcp => list_tcp_listeners()
+            .unwrap_or_else(|_| ["tcp", "tcp6"].into_iter().flat_map(read_tcp).collect()),
+        Protocol::Udp => ["udp", "udp6"].into_iter().flat_map(read_udp).collect(),
+        Protocol::Sctp => read_lines("sctp/eps").flat_map(|line| parse_sctp(&line)).collect(),
+    };
+    sockets.into_iter().map(|(socket, addr)| (socket, listener_at(addr, protocol))).collect()
 }
 
-fn read_socket_tables(protocol: Protocol) -> Vec<(u64, Listener)> {
-    let mut found = Vec::new();
-    for (path, _) in SOCKET_TABLES.into_iter().filter(|(_, listed)| *listed == protocol) {
-        // The table is absent if the host lacks IPv6 or SCTP.
-        let Ok(file) = File::open(path) else { continue };
-        let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
-        // The kernel lists listening sockets before connections, which can be very numerous.
-        let listening = lines.map_while(|line| match protocol {
-            Protocol::Sctp => Some(read_sctp(&line)),
-            _ => read(&line, protocol).map(Vec::from_iter),
-        });
-        found.extend(listening.flatten());
-    }
-    found
+/// A table is absent if the host lacks IPv6 or SCTP.
+fn read_lines(table: &str) -> impl Iterator<Item = String> {
+    let file = File::open(format!("{TABLES}/{table}"));
+    file.into_iter().flat_map(|file| BufReader::new(file).lines().map_while(Result::ok))
+}
+
+fn read_tcp(table: &str) -> Vec<(u64, SocketAddr)> {
+    // The heading and the listening sockets come before the connections, which can be very numerous.
+    let is_wanted =
+        |line: &String| matches!(line.split_whitespace().nth(3), Some("st" | TCP_LISTEN));
+    let text = Vec::from_iter(read_lines(table).take_while(is_wanted)).join("\n");
+    let table = TcpNetEntries::from_read(text.as_bytes(), current_system_info());
+    let sockets = table.into_iter().flat_map(|table| table.0);
+    sockets.map(|socket| (socket.inode, socket.local_address)).collect()
+}
+
+fn read_udp(table: &str) -> Vec<(u64, SocketAddr)> {
+    let table = UdpNetEntries::from_file(format!("{TABLES}/{table}"), current_system_info());
+    let sockets = table.into_iter().flat_map(|table| table.0);
+    let unconnected = sockets.filter(|socket| socket.state == UdpState::Close);
+    unconnected.map(|socket| (socket.inode, socket.local_address)).collect()
 }
 
 fn listener_at(addr: SocketAddr, protocol: Protocol) -> Listener {
@@ -97,24 +100,8 @@ fn listener_at(addr: SocketAddr, protocol: Protocol) -> Listener {
     Listener { protocol, port: addr.port(), address, program: None }
 }
 
-/// Parses one line of a socket table. Returns `None` at the first TCP connection and `Some(None)` for an irrelevant
-/// line.
-fn read(line: &str, protocol: Protocol) -> Option<Option<(u64, Listener)>> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let [_, local, _, state, _, _, _, _, _, socket, ..] = fields.as_slice() else {
-        return Some(None);
-    };
-    match (protocol, *state) {
-        (Protocol::Tcp, TCP_LISTEN) | (Protocol::Udp, UDP_UNCONNECTED) => {}
-        (Protocol::Tcp, _) => return None,
-        _ => return Some(None),
-    }
-    let listener = parse_endpoint(local).map(|addr| listener_at(addr, protocol));
-    Some(socket.parse().ok().zip(listener))
-}
-
 /// Parses one line of the SCTP table, where a socket may have several addresses.
-fn read_sctp(line: &str) -> Vec<(u64, Listener)> {
+fn parse_sctp(line: &str) -> Vec<(u64, SocketAddr)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let [_, _, _, SCTP_LISTEN, _, port, _, socket, addresses @ ..] = fields.as_slice() else {
         return Vec::new();
@@ -122,41 +109,23 @@ fn read_sctp(line: &str) -> Vec<(u64, Listener)> {
     let on = |address: &&str| {
         let addr =
             SocketAddr::new(address.trim_start_matches('*').parse().ok()?, port.parse().ok()?);
-        Some((socket.parse().ok()?, listener_at(addr, Protocol::Sctp)))
+        Some((socket.parse().ok()?, addr))
     };
     addresses.iter().filter_map(on).collect()
-}
-
-/// Parses an address in native byte order, such as `0100007F:0016` for 127.0.0.1:22.
-fn parse_endpoint(text: &str) -> Option<SocketAddr> {
-    let (address, port) = text.split_once(':')?;
-    let words = (0..address.len() / 8)
-        .map(|n| u32::from_str_radix(address.get(n * 8..n * 8 + 8)?, 16).ok().map(u32::to_ne_bytes))
-        .collect::<Option<Vec<[u8; 4]>>>()?;
-    let address = match words.as_slice() {
-        [four] => IpAddr::from(*four),
-        _ => IpAddr::from(<[u8; 16]>::try_from(words.concat()).ok()?),
-    };
-    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }
 
 /// Finds the process that owns each socket. Kernel sockets have no owner, and other users' processes may be hidden.
 fn owners(sockets: &BTreeSet<u64>) -> BTreeMap<u64, Option<String>> {
     let mut owners: BTreeMap<u64, Option<String>> =
         sockets.iter().map(|socket| (*socket, None)).collect();
-    let by_link_target: BTreeMap<String, u64> =
-        sockets.iter().map(|socket| (format!("socket:[{socket}]"), *socket)).collect();
-    for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Ok(files) = std::fs::read_dir(process.path().join("fd")) else { continue };
-        for file in files.flatten() {
-            let target = std::fs::read_link(file.path()).unwrap_or_default();
-            let Some(socket) = target.to_str().and_then(|target| by_link_target.get(target)) else {
-                continue;
-            };
-            let name = std::fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-            let number = process.file_name();
-            let text = format!("{}, process {}", name.trim(), number.to_string_lossy());
-            owners.insert(*socket, Some(text));
+    for process in all_processes().into_iter().flatten().flatten() {
+        for file in process.fd().into_iter().flatten().flatten() {
+            if let FDTarget::Socket(socket) = file.target
+                && let Some(owner) = owners.get_mut(&socket)
+            {
+                let name = process.stat().map(|stat| stat.comm).unwrap_or_default();
+                *owner = Some(format!("{name}, process {}", process.pid));
+            }
         }
     }
     owners
@@ -164,39 +133,34 @@ fn owners(sockets: &BTreeSet<u64>) -> BTreeMap<u64, Option<String>> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
+    use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 
     use super::*;
 
-    fn line(local: &str, state: &str) -> String {
-        format!(
-            "   0: {local} 00000000:0000 {state} 00000000:00000000 00:00000000 00000000 0 0 77 1"
-        )
+    #[test]
+    fn the_socket_tables_yield_listeners_but_no_connections() {
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = TcpStream::connect(server.local_addr().unwrap()).unwrap();
+        let [open, connected] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        connected.connect(open.local_addr().unwrap()).unwrap();
+        // A read can skip a socket if another process closes one meanwhile.
+        let tcp = [read_tcp("tcp"), read_tcp("tcp")].concat();
+        let udp = [read_udp("udp"), read_udp("udp")].concat();
+        for (table, addr, is_listed) in [
+            (&tcp, server.local_addr().unwrap(), true),
+            (&tcp, client.local_addr().unwrap(), false),
+            (&udp, open.local_addr().unwrap(), true),
+            (&udp, connected.local_addr().unwrap(), false),
+        ] {
+            assert_eq!(table.iter().any(|(_, found)| *found == addr), is_listed, "{addr}");
+        }
     }
 
     #[test]
-    #[cfg(target_endian = "little")]
-    fn socket_table_lines_are_parsed() {
-        let of = |local: &str| read(&line(local, TCP_LISTEN), Protocol::Tcp).unwrap();
-        let at = |local: &str| of(local).map(|(_, one)| (one.address, one.port));
-        assert_eq!(at("00000000:0016"), Some((None, 22)));
-        assert_eq!(at("3500007F:0035"), Some((Some(IpAddr::from([127, 0, 0, 53])), 53)));
-        assert_eq!(at(&format!("{:0>32}:0016", "")), Some((None, 22)));
-        assert_eq!(
-            at("0000000000000000FFFF00000100007F:0050"),
-            Some((Some(IpAddr::V4(Ipv4Addr::LOCALHOST)), 80))
-        );
-        assert_eq!(
-            at("00000000000000000000000001000000:0016"),
-            Some((Some(IpAddr::V6(Ipv6Addr::LOCALHOST)), 22))
-        );
-        for odd in [":", "zz:1", "00000000", "0000000é:0016"] {
-            assert_eq!(at(odd), None, "{odd}");
-        }
-        assert_eq!(of("00000000:0016").unwrap().0, 77);
-        // A TCP connection ends the scan; a connected UDP socket does not.
-        assert_eq!(read(&line("00000000:0016", "01"), Protocol::Tcp), None);
-        assert_eq!(read(&line("00000000:0016", "01"), Protocol::Udp), Some(None));
+    fn a_wildcard_has_no_address_and_a_mapped_address_is_ipv4() {
+        let address = |addr: &str| listener_at(addr.parse().unwrap(), Protocol::Tcp).address;
+        assert_eq!(["0.0.0.0:22", "[::]:22"].map(address), [None; 2]);
+        assert_eq!(address("[::ffff:127.0.0.1]:80"), Some(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
 
     #[test]

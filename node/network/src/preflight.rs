@@ -3,6 +3,8 @@
 
 use std::path::Path;
 
+use procfs::FromRead;
+use procfs::process::Status;
 use shoal_model::io::network::devices::TUNNEL_PORT;
 use tokio::sync::Mutex;
 
@@ -96,9 +98,7 @@ pub(super) async fn missing(kernel: &Kernel, port: u16, no_wireguard: Option<&St
 }
 
 fn has_net_admin() -> bool {
-    let Ok(status) = std::fs::read_to_string("/proc/thread-self/status") else { return true };
-    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let bits = effective.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
     // If the capabilities cannot be read, assume success and let the operations fail.
-    bits.is_none_or(|bits| bits & (1 << NET_ADMIN) != 0)
+    let Ok(status) = Status::from_file("/proc/thread-self/status") else { return true };
+    status.capeff & (1 << NET_ADMIN) != 0
 }

@@ -9,6 +9,8 @@
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use shoal_files::{Mount, unescape_path};
+
 use crate::task::spawn_blocking;
 
 /// The kernel's limit on the symbolic links in one path.
@@ -31,7 +33,7 @@ pub async fn require_mounted(paths: Vec<PathBuf>) -> Result<(), NotMounted> {
         return Ok(());
     }
     let check = move || {
-        let table = MountTable::read(Path::new("/etc"), Path::new("/proc/self/mountinfo"));
+        let table = MountTable::read(Path::new("/etc"), Mount::list().unwrap_or_default());
         paths.iter().try_for_each(|path| table.require_mounted(path))
     };
     // The task is cancelled only while the process exits.
@@ -46,8 +48,8 @@ struct MountTable {
 
 impl MountTable {
     /// Nothing counts as missing on a system that does not list its mounts.
-    fn read(etc: &Path, mountinfo: &Path) -> Self {
-        let mounted = Vec::from_iter(read_text(mountinfo).lines().filter_map(parse_mount));
+    fn read(etc: &Path, mounts: Vec<Mount>) -> Self {
+        let mounted = Vec::from_iter(mounts.into_iter().map(classify));
         let mut table = Self { mounted, missing: Vec::new() };
         if table.mounted.is_empty() {
             return table;
@@ -132,17 +134,11 @@ fn list(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-fn unescape(field: &str) -> PathBuf {
-    field.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\").into()
-}
-
-fn parse_mount(line: &str) -> Option<(PathBuf, bool)> {
-    let (mount, file_system) = line.split_once(" - ")?;
-    let point = unescape(mount.split(' ').nth(4)?);
+fn classify(Mount { point, fs_type, .. }: Mount) -> (PathBuf, bool) {
     // If the root is remote, as in some containers, every lookup depends on it anyway.
-    let is_remote = point.parent().is_some()
-        && REMOTE_TYPES.iter().any(|prefix| file_system.starts_with(prefix));
-    Some((point, is_remote))
+    let is_remote =
+        point.parent().is_some() && REMOTE_TYPES.iter().any(|prefix| fs_type.starts_with(prefix));
+    (point, is_remote)
 }
 
 /// Returns each mount point that a boot should mount, and the file that declares it.
@@ -155,7 +151,7 @@ fn read_declared(etc: &Path) -> Vec<(PathBuf, PathBuf)> {
             && kind != "swap"
             && options.split(',').all(|option| option != "noauto")
         {
-            declared.push((unescape(point), fstab.clone()));
+            declared.push((unescape_path(point), fstab.clone()));
         }
     }
     // Enabling a unit links it into a subdirectory, such as `remote-fs.target.wants`.
@@ -180,6 +176,10 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    fn read_table(root: &Path) -> MountTable {
+        MountTable::read(root, Mount::parse_table(&fs::read(root.join("mountinfo")).unwrap()))
+    }
 
     #[test]
     fn only_a_path_below_a_declared_and_empty_mount_point_is_refused() {
@@ -206,7 +206,7 @@ mod tests {
         symlink(root.join("old/../my share/missing"), root.join("dangling")).unwrap();
         symlink("loop", root.join("loop")).unwrap();
 
-        let table = MountTable::read(&root, &root.join("mountinfo"));
+        let table = read_table(&root);
         let missing = |path: &str| table.require_mounted(&root.join(path)).err();
         for path in ["my share", "my share/photos/2027", "dangling/a"] {
             let (point, declared_in) = (root.join("my share"), root.join("fstab"));
@@ -236,7 +236,7 @@ mod tests {
         ] {
             fs::write(root.join(name), text.replace('@', root.to_str().unwrap())).unwrap();
         }
-        let table = MountTable::read(&root, &root.join("mountinfo"));
+        let table = read_table(&root);
         let is_usable = |path: &str| table.require_mounted(&root.join(path)).is_ok();
         assert_eq!(["obsolete/store", "obsolete/empty", "manual"].map(is_usable), [true; 3]);
         assert_eq!(["obsolete/absent", "late", "late/empty"].map(is_usable), [false; 3]);

@@ -6,6 +6,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use procfs::ProcessCGroup;
+use procfs::process::Process;
+
 /// The standard cgroup mount point.
 pub(crate) const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
@@ -166,9 +169,14 @@ pub(crate) fn container_of(dir: &Path) -> Option<String> {
 /// Returns the freezer directory of the container whose init process is `pid`, or `None` if the process is gone or in
 /// the root cgroup.
 pub fn cgroup_of(pid: u32) -> Option<PathBuf> {
-    let read = |process: &str| std::fs::read_to_string(format!("/proc/{process}/cgroup")).ok();
-    let dirs = candidate_dirs(&read(&pid.to_string())?, &read("self")?);
+    let groups = Process::new(i32::try_from(pid).ok()?).ok()?.cgroups().ok()?;
+    let dirs = candidate_dirs(&groups.0, &own_cgroups()?);
     dirs.into_iter().find(|dir| Cgroup::at(dir).is_some())
+}
+
+/// This process's cgroup in each hierarchy.
+pub(crate) fn own_cgroups() -> Option<Vec<ProcessCGroup>> {
+    Some(Process::myself().ok()?.cgroups().ok()?.0)
 }
 
 /// Truncates a cgroup path after the first component that `is_container` accepts. systemd and Docker-in-Docker move a
@@ -191,25 +199,20 @@ pub(crate) fn container_id(part: &str) -> Option<&str> {
     (id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
 }
 
-/// Returns the candidate cgroup directories for the contents of `/proc/PID/cgroup`. On hybrid hosts, v1 comes first.
+/// Returns the candidate directories for the cgroups of a process. On hybrid hosts, v1 comes first.
 ///
-/// `own` is the same file for this process. A host may itself be a container, whose cgroup must never be frozen.
-fn candidate_dirs(groups: &str, own: &str) -> Vec<PathBuf> {
+/// `own` are the cgroups of this process. A host may itself be a container, whose cgroup must never be frozen.
+fn candidate_dirs(groups: &[ProcessCGroup], own: &[ProcessCGroup]) -> Vec<PathBuf> {
+    let is_own = |id: &str| own.iter().any(|group| group.pathname.contains(id));
     let (mut first, mut second) = (Vec::new(), Vec::new());
-    for line in groups.lines() {
-        let mut parts = line.splitn(3, ':');
-        let (Some(_), Some(controllers), Some(path)) = (parts.next(), parts.next(), parts.next())
-        else {
-            continue;
-        };
-        let path = path.trim_start_matches('/');
+    for ProcessCGroup { controllers, pathname, .. } in groups {
+        let path = pathname.trim_start_matches('/');
         // Never select the root cgroup, or a path outside the visible hierarchy.
         if path.is_empty() || path.split('/').any(|part| part == "..") {
             continue;
         }
-        let path =
-            container_group(path, |part| container_id(part).is_some_and(|id| !own.contains(id)));
-        if controllers.split(',').any(|name| name == "freezer") {
+        let path = container_group(path, |part| container_id(part).is_some_and(|id| !is_own(id)));
+        if controllers.iter().any(|name| name == "freezer") {
             first.push(Path::new(CGROUP_ROOT).join("freezer").join(path));
         } else if controllers.is_empty() {
             second.push(Path::new(CGROUP_ROOT).join(path));
@@ -227,27 +230,33 @@ pub fn is_frozen(pid: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use procfs::{FromRead, ProcessCGroups};
+
     use super::*;
+
+    fn find_dirs(groups: &str, own: &str) -> Vec<PathBuf> {
+        let parse = |text: &str| ProcessCGroups::from_read(text.as_bytes()).unwrap().0;
+        candidate_dirs(&parse(groups), &parse(own))
+    }
 
     #[test]
     fn cgroup_is_found_in_v1_v2_and_hybrid_layouts() {
         let both = "9:cpu,cpuacct:/docker/1a\n6:freezer:/docker/1a\n0::/system.slice/x\n";
-        assert_eq!(candidate_dirs(both, "")[0], Path::new("/sys/fs/cgroup/freezer/docker/1a"));
+        assert_eq!(find_dirs(both, "")[0], Path::new("/sys/fs/cgroup/freezer/docker/1a"));
         let second = "0::/system.slice/docker-1a.scope\n";
         assert_eq!(
-            candidate_dirs(second, "")[0],
+            find_dirs(second, "")[0],
             Path::new("/sys/fs/cgroup/system.slice/docker-1a.scope")
         );
-        for none in ["", "6:freezer:/\n0::/\n", "0::/../../other\n", "nonsense", "0::"] {
-            assert_eq!(candidate_dirs(none, ""), Vec::<PathBuf>::new(), "{none:?}");
+        for none in ["", "6:freezer:/\n0::/\n", "0::/../../other\n", "0::"] {
+            assert_eq!(find_dirs(none, ""), Vec::<PathBuf>::new(), "{none:?}");
         }
     }
 
     #[test]
     fn the_whole_container_is_frozen_and_nothing_above_it() {
         let [host, task, nested] = ["a", "b", "c"].map(|digit| digit.repeat(64));
-        let group =
-            |path: String, own: &str| candidate_dirs(&format!("0::{path}\n"), own).remove(0);
+        let group = |path: String, own: &str| find_dirs(&format!("0::{path}\n"), own).remove(0);
         let scope = format!("system.slice/docker-{task}.scope");
         assert_eq!(group(format!("/{scope}/init.scope"), ""), Path::new(CGROUP_ROOT).join(&scope));
         assert_eq!(

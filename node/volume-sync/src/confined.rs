@@ -5,7 +5,9 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::cgroups::{CGROUP_ROOT, cgroup_of, container_id};
+use procfs::ProcessCGroup;
+
+use crate::cgroups::{CGROUP_ROOT, cgroup_of, container_id, own_cgroups};
 
 /// Returns the `cgroup.procs` files of the root cgroups: one per hierarchy in cgroup v1, or a single one in v2.
 fn root_procs_files(groups: &Path) -> Vec<PathBuf> {
@@ -18,17 +20,15 @@ fn root_procs_files(groups: &Path) -> Vec<PathBuf> {
 }
 
 fn is_in_a_container() -> bool {
-    std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|groups| is_container_cgroup(&groups))
+    own_cgroups().is_some_and(|groups| is_container_cgroup(&groups))
 }
 
-/// Whether `/proc/self/cgroup` places this process directly in a container's cgroup. Engines name that cgroup after the
+/// Whether a process with these cgroups is directly in a container's cgroup. Engines name that cgroup after the
 /// container id, with a prefix and suffix under systemd. A host that is itself a container runs shoal in a child
 /// cgroup.
-fn is_container_cgroup(groups: &str) -> bool {
-    groups
-        .lines()
-        .filter_map(|line| line.rsplit('/').next())
-        .any(|last| container_id(last).is_some())
+fn is_container_cgroup(groups: &[ProcessCGroup]) -> bool {
+    let mut names = groups.iter().filter_map(|group| group.pathname.rsplit('/').next());
+    names.any(|name| container_id(name).is_some())
 }
 
 /// Moves this process out of its container's cgroups, if it runs in a container.
@@ -59,15 +59,20 @@ pub fn ends_with_container() -> bool {
 
 #[cfg(test)]
 mod tests {
+    use procfs::{FromRead, ProcessCGroups};
+
     use super::*;
 
     #[test]
     fn container_cgroup_is_recognised_by_name() {
+        let is_container = |text: &str| {
+            is_container_cgroup(&ProcessCGroups::from_read(text.as_bytes()).unwrap().0)
+        };
         let id = "4de782b7f14f0eeffa183f1f2c87a7ffc8e50e68ed7743978ee5c4c0cb472aca";
-        assert!(is_container_cgroup(&format!("9:name=systemd:/\n8:pids:/docker/{id}\n")));
-        assert!(is_container_cgroup(&format!("0::/system.slice/docker-{id}.scope\n")));
-        assert!(!is_container_cgroup(&format!("0::/docker/{id}/system.slice/shoal.service\n")));
-        assert!(!is_container_cgroup("0::/\n"));
+        assert!(is_container(&format!("9:name=systemd:/\n8:pids:/docker/{id}\n")));
+        assert!(is_container(&format!("0::/system.slice/docker-{id}.scope\n")));
+        assert!(!is_container(&format!("0::/docker/{id}/system.slice/shoal.service\n")));
+        assert!(!is_container("0::/\n"));
     }
 
     #[test]

@@ -105,7 +105,8 @@ struct Mapping<'a> {
     name: &'a str,
 }
 
-/// Returns the mappings that are shared and writable.
+/// Returns the mappings that are shared and writable. A container chooses the names, and procfs fails on one that is not UTF-8
+/// and panics on one like `/SYSV1`.
 fn parse_mappings(maps: &str) -> io::Result<Vec<Mapping<'_>>> {
     let mut mappings = Vec::new();
     for line in maps.lines() {

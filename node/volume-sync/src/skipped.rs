@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, FileType, statat};
+use shoal_files::Mount;
 
 use crate::contents::Contents;
 use crate::subvolume::store::Store;
@@ -55,20 +56,18 @@ fn find_in_listing(data: &Path, entries: &[TreeEntry]) -> Result<Option<PathBuf>
 }
 
 fn find_in_subvolume(data: &Path) -> Result<Option<PathBuf>, Error> {
-    let search = || {
+    let search = || -> std::io::Result<_> {
         if let Some(nested) = btrfs::find_nested_subvolume(data)? {
             return Ok(Some(nested));
         }
-        let table = std::fs::read("/proc/thread-self/mountinfo")?;
-        Ok(find_mount_below(&String::from_utf8_lossy(&table), &data.canonicalize()?))
+        Ok(find_mount_below(&Mount::list()?, &data.canonicalize()?))
     };
     search().map_err(Error::file("search", data))
 }
 
-fn find_mount_below(mount_table: &str, data: &Path) -> Option<PathBuf> {
-    mount_table.lines().find_map(|line| {
-        let point = line.split(' ').nth(4)?.replace("\\040", " ").replace("\\134", "\\");
-        let below = Path::new(&point).strip_prefix(data).ok()?;
+fn find_mount_below(mounts: &[Mount], data: &Path) -> Option<PathBuf> {
+    mounts.iter().find_map(|mount| {
+        let below = mount.point.strip_prefix(data).ok()?;
         if below.as_os_str().is_empty() { None } else { Some(below.to_owned()) }
     })
 }
@@ -81,7 +80,7 @@ mod tests {
     fn only_a_mount_inside_the_volume_is_skipped() {
         let table = "30 21 0:40 / /my\\040disk/db/_data rw - btrfs /dev/loop3 rw\n\
             31 30 0:41 / /my\\040disk/db2/_data/media rw - tmpfs none rw";
-        let find = |data| find_mount_below(table, Path::new(data));
+        let find = |data| find_mount_below(&Mount::parse_table(table.as_bytes()), Path::new(data));
         assert_eq!(find("/my disk/db/_data"), None);
         assert_eq!(find("/my disk/db2/_data"), Some("media".into()));
     }

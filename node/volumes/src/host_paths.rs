@@ -14,9 +14,11 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use procfs::sys::kernel::random::boot_id;
 use rustix::fs::{AtFlags, CWD, StatVfsMountFlags, StatxFlags, statvfs, statx};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use shoal_files::Mount;
 use shoal_system::lock::locked;
 use tokio::sync::watch;
 
@@ -126,23 +128,20 @@ fn try_read_state(path: &str) -> std::io::Result<PathState> {
         return Ok(PathState::ReadOnly);
     }
     let device = format!("{}:{}", found.stx_dev_major, found.stx_dev_minor);
-    let mounts = std::fs::read("/proc/self/mountinfo")?;
-    let local_device = if is_network_device(&String::from_utf8_lossy(&mounts), &device) {
+    let local_device = if is_network_device(&Mount::list()?, &device) {
         None
     } else {
-        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-        Some(format!("{} {device}", boot.trim()))
+        Some(format!("{} {device}", boot_id().map_err(std::io::Error::other)?))
     };
     let changed = (found.stx_ctime.tv_sec, found.stx_ctime.tv_nsec);
     Ok(PathState::Writable(PathIdentity { local_device, inode: found.stx_ino, changed }))
 }
 
-fn is_network_device(mountinfo: &str, device: &str) -> bool {
-    let mut mounts = mountinfo.lines().filter_map(|line| line.split_once(" - "));
-    mounts.any(|(mount, file_system)| {
-        mount.split(' ').nth(2) == Some(device)
-            && NETWORK_TYPES.iter().any(|prefix| file_system.starts_with(prefix))
-            && !file_system.starts_with("fuseblk")
+fn is_network_device(mounts: &[Mount], device: &str) -> bool {
+    mounts.iter().any(|mount| {
+        mount.device == device
+            && NETWORK_TYPES.iter().any(|prefix| mount.fs_type.starts_with(prefix))
+            && !mount.fs_type.starts_with("fuseblk")
     })
 }
 
@@ -177,7 +176,9 @@ mod tests {
     fn the_type_of_the_mount_tells_a_share_from_a_disk() {
         let mounts = "30 1 0:40 / /nfs rw - nfs4 nas:/b rw\n31 1 8:16 / /nfs/disk rw - ext4 /dev/sdb rw\n\
                       32 1 8:32 / /ntfs rw shared:1 - fuseblk /dev/sdc rw";
-        let found = ["0:40", "8:16", "8:32", "0:4"].map(|device| is_network_device(mounts, device));
+        let mounts = Mount::parse_table(mounts.as_bytes());
+        let found =
+            ["0:40", "8:16", "8:32", "0:4"].map(|device| is_network_device(&mounts, device));
         assert_eq!(found, [true, false, false, false]);
     }
 

@@ -4,13 +4,15 @@
 //! would conclude that only the shoal process is down, and would wait for it to restart. The demo therefore binds the
 //! killed node's ports immediately and never responds on them.
 
+use std::ffi::OsStr;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
+use procfs::process::{FDTarget, Process, all_processes};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::exit::Failure;
@@ -40,7 +42,7 @@ impl Blackhole {
 }
 
 /// Environment variable set on every process of the process runtime.
-const TASK_ID_PREFIX: &str = "SHOAL_TASK_ID=";
+const TASK_ID_VAR: &str = "SHOAL_TASK_ID";
 
 /// Kills the process groups of all tasks that the process runtime recorded in a node's data directory. Only processes
 /// whose environment names one of these tasks are affected.
@@ -64,28 +66,25 @@ pub(super) fn kill_processes(data_dir: &Path) -> usize {
 /// its data directory. Call this after removing that directory, because a task that has not got that far then fails to start.
 pub(super) fn kill_starting_processes(data_dir: &Path) {
     let tasks = data_dir.join("process");
-    for (pid, dir) in list_processes() {
-        if fs::read_link(dir.join("fd/1")).is_ok_and(|log| log.starts_with(&tasks)) {
+    for process in list_processes() {
+        if let Ok(FDTarget::Path(log)) = process.fd_from_fd(1).map(|output| output.target)
+            && log.starts_with(&tasks)
+        {
             // It may not lead a group yet.
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-            let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
+            let _ = kill(Pid::from_raw(process.pid), Signal::SIGKILL);
+            let _ = killpg(Pid::from_raw(process.pid), Signal::SIGKILL);
         }
     }
 }
 
-/// Each process with its directory in `/proc`.
-fn list_processes() -> impl Iterator<Item = (i32, PathBuf)> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+fn list_processes() -> impl Iterator<Item = Process> {
+    all_processes().into_iter().flatten().flatten()
 }
 
 fn marked_processes() -> Vec<(i32, String)> {
-    let read_task = |(pid, dir): (i32, PathBuf)| {
-        let environ = fs::read(dir.join("environ")).ok()?;
-        let task = environ.split(|byte| *byte == 0).find_map(|variable| {
-            std::str::from_utf8(variable).ok()?.strip_prefix(TASK_ID_PREFIX)
-        })?;
-        Some((pid, task.to_owned()))
+    let read_task = |process: Process| {
+        let task = process.environ().ok()?.remove(OsStr::new(TASK_ID_VAR))?;
+        Some((process.pid, task.into_string().ok()?))
     };
     list_processes().filter_map(read_task).collect()
 }

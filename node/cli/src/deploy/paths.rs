@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use shoal_files::Mount;
+
 /// Linux follows no more links than this in one path.
 const MAX_LINKS: u32 = 40;
 
@@ -44,15 +46,10 @@ impl RealPath {
         self.0 == Self::of(path).0
     }
 
-    /// Whether a file system is mounted at or below this path, according to the text of `/proc/self/mountinfo`.
-    pub(super) fn has_mount_point(&self, mountinfo: &str) -> bool {
-        let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-        let unescape = |point: &str| {
-            escapes.iter().fold(point.to_owned(), |text, (code, letter)| text.replace(code, letter))
-        };
+    /// Whether a file system is mounted at or below this path.
+    pub(super) fn has_mount_point(&self, mounts: &[Mount]) -> bool {
         // These paths have no links, and looking one up could hang on an unrelated share.
-        let points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
-        points.map(unescape).any(|point| Path::new(&point).starts_with(&self.0))
+        mounts.iter().any(|mount| mount.point.starts_with(&self.0))
     }
 }
 
@@ -102,7 +99,11 @@ mod tests {
         {
             let line =
                 format!("36 35 98:0 / {}/my\\040disk{point} rw - nfs a:/b rw", real.display());
-            assert_eq!(data.has_mount_point(&line), is_found, "{point}");
+            assert_eq!(
+                data.has_mount_point(&Mount::parse_table(line.as_bytes())),
+                is_found,
+                "{point}"
+            );
         }
     }
 }

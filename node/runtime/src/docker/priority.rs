@@ -14,6 +14,7 @@
 use std::sync::LazyLock;
 
 use bollard::models::HostConfig;
+use procfs::process::Process;
 use shoal_engine::features::ShareConversion;
 use shoal_model::spec::sharing::{cpu_shares, oom_score};
 
@@ -26,8 +27,9 @@ const DEFAULT_REQUEST: i64 = NANOS_PER_CORE / 10;
 
 /// An engine inside a container or a user namespace usually may not lower OOM scores, and then fails to start the container.
 static MAY_LOWER_SCORE: LazyLock<bool> = LazyLock::new(|| {
-    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    may_lower_score(&read("/proc/1/status"), &read("/proc/self/uid_map"))
+    let init = Process::new(1).and_then(|init| init.status());
+    let uid_map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    may_lower_score(init.ok().and_then(|status| status.capbnd), &uid_map)
 });
 
 /// `cpu_request` is set for pods, in billionths of a core. One core has the default weight.
@@ -64,9 +66,7 @@ fn compensate(shares: i64, conversion: ShareConversion) -> i64 {
     requested.clamp(MIN_SHARES, MAX_SHARES)
 }
 
-fn may_lower_score(status: &str, uid_map: &str) -> bool {
-    let bounding = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
-    let bounding = bounding.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
+fn may_lower_score(bounding: Option<u64>, uid_map: &str) -> bool {
     bounding.is_some_and(|set| set & CAP_SYS_RESOURCE != 0)
         && uid_map.split_whitespace().eq(["0", "0", "4294967295"])
 }
@@ -113,10 +113,10 @@ mod tests {
 
     #[test]
     fn scores_are_lowered_only_with_the_capability_and_outside_user_namespaces() {
-        let (all, host) = ("Name:\tinit\nCapBnd:\t000001ffffffffff\n", "  0  0 4294967295\n");
+        let (all, host) = (Some(0x01ff_ffff_ffff), "  0  0 4294967295\n");
         assert!(may_lower_score(all, host));
         assert!(!may_lower_score(all, "  0  100000  65536\n"));
-        assert!(!may_lower_score("CapBnd:\t000001fffeffffff\n", host));
-        assert!(!may_lower_score("", host));
+        assert!(!may_lower_score(Some(0x01ff_feff_ffff), host));
+        assert!(!may_lower_score(None, host));
     }
 }

@@ -11,6 +11,7 @@ use futures_util::StreamExt;
 use membership::id::TaskId;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use procfs::process::Process;
 use shoal_engine::{CallError, READ_TIMEOUT};
 use shoal_model::io::runtime::ObservedContainer;
 use shoal_model::lifecycle::probing::Outcome;
@@ -163,8 +164,10 @@ impl ContainerTarget {
 
 /// The engine cannot kill a command, so hanging ones would accumulate.
 pub fn kill_command(pid: i64, container: &str) {
-    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-    if let (true, Ok(pid)) = (groups.contains(container), i32::try_from(pid)) {
+    if let Ok(pid) = i32::try_from(pid)
+        && let Ok(groups) = Process::new(pid).and_then(|process| process.cgroups())
+        && groups.0.iter().any(|group| group.pathname.contains(container))
+    {
         // The command leads its own process group. It may have exited by now.
         let _ = kill(Pid::from_raw(-pid), Signal::SIGKILL)
             .or_else(|_| kill(Pid::from_raw(pid), Signal::SIGKILL));

@@ -1,9 +1,11 @@
 //! Reads process and host information from /proc.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::ffi::OsStr;
 
 use membership::member::Resources;
+use procfs::process::{Stat, all_processes};
+use procfs::{Current, Meminfo};
 
 use crate::{HostError, HostInfo};
 
@@ -18,74 +20,49 @@ pub(super) struct Process {
     pub(super) start_ticks: u64,
 }
 
-struct Stat {
-    state: char,
-    group: i64,
-    start_ticks: u64,
-}
-
-/// Parses `/proc/<pid>/stat`. The command name is in parentheses and may itself contain spaces and parentheses, so
-/// fields are counted from the last closing parenthesis (proc(5)).
-fn parse_stat(text: &str) -> Option<Stat> {
-    let mut fields = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace();
-    let state = fields.next()?.chars().next()?;
-    let group = fields.nth(1)?.parse().ok()?;
-    let start_ticks = fields.nth(16)?.parse().ok()?;
-    Some(Stat { state, group, start_ticks })
-}
-
 fn stat(pid: u32) -> Option<Stat> {
-    parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    procfs::process::Process::new(i32::try_from(pid).ok()?).ok()?.stat().ok()
 }
 
 impl Process {
     pub(super) fn of(pid: u32) -> Option<Self> {
-        Some(Self { pid, start_ticks: stat(pid)?.start_ticks })
+        Some(Self { pid, start_ticks: stat(pid)?.starttime })
     }
 
     /// Returns whether the PID has been reused, which implies that its process group is empty.
     pub(super) fn is_replaced(self) -> bool {
-        stat(self.pid).is_some_and(|now| now.start_ticks != self.start_ticks)
+        stat(self.pid).is_some_and(|now| now.starttime != self.start_ticks)
     }
 
     /// Returns whether the process is still running. A zombie counts as exited.
     pub(super) fn is_alive(self) -> bool {
         stat(self.pid).is_some_and(|now| {
-            now.start_ticks == self.start_ticks && !matches!(now.state, 'Z' | 'X' | 'x')
+            now.starttime == self.start_ticks && !matches!(now.state, 'Z' | 'X' | 'x')
         })
     }
 }
 
 /// Finds a task's process group leader by its environment, for a record without a PID.
 pub(super) fn find_marked(task: &str) -> Option<Process> {
-    let mark = format!("{TASK_ID_VAR}={task}");
-    let marked = |pid: u32| {
-        let Ok(environ) = fs::read(format!("/proc/{pid}/environ")) else { return false };
-        environ.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())
-    };
-    fs::read_dir("/proc")
-        .ok()?
-        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok())
-        .filter(|pid| stat(*pid).is_some_and(|stat| stat.group == i64::from(*pid)))
-        .find(|pid| marked(*pid))
-        .and_then(Process::of)
+    all_processes().ok()?.flatten().find_map(|process| {
+        let leader = process.stat().ok().filter(|stat| stat.pgrp == stat.pid)?;
+        let is_marked = process.environ().ok()?.get(OsStr::new(TASK_ID_VAR))? == task;
+        is_marked
+            .then_some(Process { pid: leader.pid.unsigned_abs(), start_ticks: leader.starttime })
+    })
 }
 
 /// Returns the boot ID. PIDs and start times from another boot are meaningless.
 pub(crate) fn boot_id() -> String {
-    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    id.trim().to_owned()
+    procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 
 pub(super) fn host() -> Result<HostInfo, HostError> {
     let cores = std::thread::available_parallelism()
         .map_err(|e| HostError::Host { subject: "the number of cores", reason: e.to_string() })?;
-    let meminfo = fs::read_to_string("/proc/meminfo")
-        .map_err(|e| HostError::Host { subject: "the memory size", reason: e.to_string() })?;
-    let memory_bytes = parse_meminfo(&meminfo).ok_or_else(|| HostError::Host {
-        subject: "the memory size",
-        reason: "/proc/meminfo has no MemTotal".to_owned(),
-    })?;
+    let memory_bytes = Meminfo::current()
+        .map_err(|e| HostError::Host { subject: "the memory size", reason: e.to_string() })?
+        .mem_total;
     let hostname = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
     Ok(HostInfo {
         capacity: Resources { cpu_milli: usize::from(cores) as u64 * 1000, memory_bytes },
@@ -97,24 +74,23 @@ pub(super) fn host() -> Result<HostInfo, HostError> {
     })
 }
 
-fn parse_meminfo(text: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::ffi::OsStrExt;
+    use std::os::unix::process::CommandExt;
+    use std::process::{Command, Stdio};
+
     use super::*;
 
     #[test]
-    fn odd_command_name_does_not_shift_the_fields() {
-        let text = "42 (a) R (b) S 1 42 42 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 987654 1 2 3\n";
-        let stat = parse_stat(text).unwrap();
-        assert_eq!((stat.state, stat.group, stat.start_ticks), ('S', 42, 987_654));
-        for cut in 0..text.len() - 8 {
-            let _ = parse_stat(&text[..cut]);
-        }
-        assert!(parse_stat("").is_none() && parse_stat("1 (x").is_none());
+    fn a_process_is_found_whatever_its_name() {
+        let directory = tempfile::tempdir().unwrap();
+        let program = directory.path().join(OsStr::from_bytes(b"a) Z (\xff"));
+        std::os::unix::fs::symlink("/bin/sh", &program).unwrap();
+        let mut command = Command::new(program);
+        let mut child = command.arg0("sh").stdin(Stdio::piped()).spawn().unwrap();
+        assert!(Process::of(child.id()).unwrap().is_alive());
+        child.wait().unwrap();
     }
 
     #[test]
@@ -128,7 +104,5 @@ mod tests {
     fn the_host_has_cores_and_memory() {
         let host = host().unwrap();
         assert!(host.capacity.cpu_milli >= 1000 && host.capacity.memory_bytes > 1 << 20);
-        assert_eq!(parse_meminfo("MemTotal:       16 kB\n"), Some(16384));
-        assert_eq!(parse_meminfo("MemFree: 16 kB\n"), None);
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hyper::Method;
+use procfs::process::{LimitValue, Process};
 use serde_json::Value;
 use shoal_system::task::spawn_task;
 use tokio::time::{sleep, timeout};
@@ -65,21 +66,24 @@ impl Anchor {
         self.start(probe).await?;
         let path = format!("/containers/{}/json", probe.id);
         let details = self.engine.call(Method::GET, &path, None).await?.unwrap_or_default();
-        let read = |file: &str| {
-            let path = format!("/proc/{}/{file}", details["State"]["Pid"]);
-            std::fs::read_to_string(path).unwrap_or_default()
+        let pid = details["State"]["Pid"].as_i64().and_then(|pid| i32::try_from(pid).ok());
+        let find_program = || {
+            let process = Process::new(pid?).ok()?;
+            process.cmdline().ok()?.first()?.starts_with(&Self::entrypoint()).then_some(process)
         };
         let executed = timeout(EXEC_TIMEOUT, async {
-            while !read("cmdline").starts_with(&Self::entrypoint()) {
+            loop {
+                if let Some(process) = find_program() {
+                    return process;
+                }
                 sleep(POLL_INTERVAL).await;
             }
         });
-        executed.await.map_err(|_| "shoal does not see the processes of containers".to_owned())?;
-        parse_soft_limit(&read("limits")).ok_or_else(|| "the container has ended".to_owned())
+        let process =
+            executed.await.map_err(|_| "shoal does not see the processes of containers")?;
+        match process.limits().map(|limits| limits.max_open_files.soft_limit) {
+            Ok(LimitValue::Value(limit)) => Ok(limit),
+            _ => Err("the container has ended".to_owned()),
+        }
     }
-}
-
-fn parse_soft_limit(limits: &str) -> Option<u64> {
-    let values = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
-    values.split_whitespace().next()?.parse().ok()
 }

@@ -31,7 +31,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
-use super::tools::{Mount, run};
+use super::tools::{mount_of, run};
 use crate::disk_space;
 
 pub(super) const FILE: &str = "shoal.btrfs";
@@ -88,7 +88,7 @@ impl Image {
         if !btrfs::is_subvolume(&self.dir) {
             return None;
         }
-        let device = Mount::containing(&self.dir)?.source;
+        let device = mount_of(&self.dir)?.source;
         let file = fs::read_to_string(attribute(&device, "loop/backing_file")).ok()?;
         file.trim_end().ends_with(FILE).then_some(device)
     }
@@ -304,7 +304,7 @@ impl Image {
     }
 
     pub(super) fn check_propagation(&self) -> io::Result<()> {
-        if Mount::containing(self.root()).is_some_and(|mount| mount.is_slave) {
+        if mount_of(self.root()).is_some_and(|mount| mount.is_slave) {
             return Err(io::Error::other(
                 "the engine would not see the mount, because shoal has its own mount namespace: run it outside a container, and without systemd settings such as PrivateTmp or ProtectSystem",
             ));

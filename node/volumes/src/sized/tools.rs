@@ -1,10 +1,11 @@
 //! The host's programs and its mount table, as far as images need them.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use shoal_files::Mount;
 use tokio::process::Command;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
@@ -58,37 +59,14 @@ async fn wait_and_warn<T>(
     }
 }
 
-/// A line of `/proc/self/mountinfo`.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Mount {
-    pub(super) point: PathBuf,
-    pub(super) source: PathBuf,
-    /// Mounts below it do not propagate back to the namespace that it came from.
-    pub(super) is_slave: bool,
+/// Returns the mount that has the file at `path`.
+pub(super) fn mount_of(path: &Path) -> Option<Mount> {
+    find_mount(Mount::list().ok()?, &path.canonicalize().ok()?)
 }
 
-impl Mount {
-    /// Returns the mount that has the file at `path`.
-    pub(super) fn containing(path: &Path) -> Option<Self> {
-        let table = std::fs::read("/proc/self/mountinfo").ok()?;
-        Self::find(&String::from_utf8_lossy(&table), &path.canonicalize().ok()?)
-    }
-
-    fn find(table: &str, path: &Path) -> Option<Self> {
-        let above =
-            table.lines().filter_map(Self::parse).filter(|mount| path.starts_with(&mount.point));
-        above.max_by_key(|mount| mount.point.as_os_str().len())
-    }
-
-    fn parse(line: &str) -> Option<Self> {
-        let (mount, file_system) = line.split_once(" - ")?;
-        let mut fields = mount.split(' ');
-        Some(Self {
-            point: fields.nth(4)?.replace("\\040", " ").replace("\\134", "\\").into(),
-            source: file_system.split(' ').nth(1)?.into(),
-            is_slave: fields.any(|field| field.starts_with("master:")),
-        })
-    }
+fn find_mount(mounts: Vec<Mount>, path: &Path) -> Option<Mount> {
+    let above = mounts.into_iter().filter(|mount| path.starts_with(&mount.point));
+    above.max_by_key(|mount| mount.point.as_os_str().len())
 }
 
 #[cfg(test)]
@@ -100,8 +78,10 @@ mod tests {
         let table = "21 1 8:1 / / rw shared:9 master:1 - ext4 /dev/sda1 rw\n\
             30 21 0:40 / /my\\040disk/db rw - tmpfs none rw\n\
             31 30 0:41 / /my\\040disk/db rw shared:5 - btrfs /dev/loop3 rw";
-        let find =
-            |path| Mount::find(table, Path::new(path)).map(|mount| (mount.source, mount.is_slave));
+        let find = |path| {
+            find_mount(Mount::parse_table(table.as_bytes()), Path::new(path))
+                .map(|mount| (mount.source, mount.is_slave))
+        };
         assert_eq!(find("/my disk/db/_data"), Some(("/dev/loop3".into(), false)));
         assert_eq!(find("/my disk/db2"), Some(("/dev/sda1".into(), true)));
     }

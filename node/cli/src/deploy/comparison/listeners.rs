@@ -1,8 +1,9 @@
 //! Finds the services whose containers listen on none of the ports that their tasks would wait for, such as a debugger's.
 
-use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+#[cfg(target_os = "linux")]
+use procfs::net::{TcpNetEntry, TcpState};
 use serde_json::Value;
 use shoal_compose::Stack;
 use shoal_wire::containers::InspectedContainer;
@@ -16,9 +17,6 @@ use crate::exit::Outcome;
 const START_TIME: Duration = Duration::from_secs(20);
 const SLOW_START_TIME: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The kernel's number of the TCP state `LISTEN`.
-const LISTENING: &str = "0A";
-const IPV6_LOOPBACK: &str = "00000000000000000000000001000000";
 
 pub(in crate::deploy) async fn skip_unused_ports(
     client: &Client,
@@ -65,41 +63,52 @@ async fn find_use(ports: &[u16], container: &InspectedContainer, inspected: &Val
 }
 
 /// Returns `None` if the container's process is not visible here, or its sockets cannot be told from the host's.
+#[cfg(target_os = "linux")]
 fn read_ports(container: &InspectedContainer, inspected: &Value) -> Option<Vec<u16>> {
-    let pid = inspected["State"]["Pid"].as_u64()?;
-    let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
-    if inspected["HostConfig"]["NetworkMode"] == "host" || !read("cgroup")?.contains(&container.id)
+    let pid = i32::try_from(inspected["State"]["Pid"].as_u64()?).ok()?;
+    let process = procfs::process::Process::new(pid).ok()?;
+    let groups = process.cgroups().ok()?.0;
+    if inspected["HostConfig"]["NetworkMode"] == "host"
+        || !groups.iter().any(|group| group.pathname.contains(&container.id))
     {
         return None;
     }
-    Some(parse_ports(&[read("net/tcp")?, read("net/tcp6").unwrap_or_default()].concat()))
+    Some(reachable_ports(&[process.tcp().ok()?, process.tcp6().unwrap_or_default()].concat()))
 }
 
-/// The ports in the kernel's socket tables on which another machine can connect. Addresses are in little-endian words.
-fn parse_ports(tables: &str) -> Vec<u16> {
-    let parse = |line: &str| {
-        let [_, local, _, LISTENING, ..] = Vec::from_iter(line.split_whitespace())[..] else {
-            return None;
-        };
-        let (address, port) = local.split_once(':')?;
-        let is_loopback = address.ends_with("7F") || address == IPV6_LOOPBACK;
-        if is_loopback { None } else { u16::from_str_radix(port, 16).ok() }
-    };
-    tables.lines().filter_map(parse).collect()
+#[cfg(not(target_os = "linux"))]
+fn read_ports(_: &InspectedContainer, _: &Value) -> Option<Vec<u16>> {
+    None
 }
 
-#[cfg(test)]
+/// The ports to which another machine can connect.
+#[cfg(target_os = "linux")]
+fn reachable_ports(sockets: &[TcpNetEntry]) -> Vec<u16> {
+    let listening = sockets.iter().filter(|socket| socket.state == TcpState::Listen);
+    let addresses = listening.map(|socket| socket.local_address);
+    addresses
+        .filter(|addr| !addr.ip().to_canonical().is_loopback())
+        .map(|addr| addr.port())
+        .collect()
+}
+
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use procfs::net::TcpNetEntries;
+    use procfs::{FromReadSI, current_system_info};
+
     use super::*;
 
     #[test]
     fn only_listeners_that_others_can_reach_count() {
-        let tables = "sl local_address rem_address st tx_queue
-            0: 00000000:0050 00000000:0000 0A 0
-            1: 0100007F:240D 00000000:0000 0A 0
-            2: 020012AC:C001 030012AC:1538 01 0
-            0: 00000000000000000000000000000000:01BB 00000000000000000000000000000000:0000 0A 0
-            1: 00000000000000000000000001000000:240D 00000000000000000000000000000000:0000 0A 0";
-        assert_eq!(parse_ports(tables), [80, 443]);
+        let table = "sl local_address rem_address st tx_queue
+            0: 00000000:0050 00000000:0000 0A 0:0 0:0 0 0 0 1
+            1: 0100007F:240D 00000000:0000 0A 0:0 0:0 0 0 0 2
+            2: 020012AC:C001 030012AC:1538 01 0:0 0:0 0 0 0 3
+            0: 00000000000000000000000000000000:01BB 00000000:0000 0A 0:0 0:0 0 0 0 4
+            1: 00000000000000000000000001000000:240D 00000000:0000 0A 0:0 0:0 0 0 0 5
+            2: 0000000000000000FFFF00000100007F:240D 00000000:0000 0A 0:0 0:0 0 0 0 6";
+        let sockets = TcpNetEntries::from_read(table.as_bytes(), current_system_info()).unwrap();
+        assert_eq!(reachable_ports(&sockets.0), [80, 443]);
     }
 }

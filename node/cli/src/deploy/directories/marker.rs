@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use shoal_compose::Directory;
+use shoal_files::Mount;
 use tempfile::NamedTempFile;
 
 use crate::deploy::paths::RealPath;
@@ -123,8 +124,7 @@ fn create_probe(beside: &Path) -> io::Result<NamedTempFile> {
 /// Fails unless the directory could be exchanged with a marker.
 pub(in crate::deploy) fn check(directory: &Directory) -> io::Result<()> {
     // A rename would fail on such a directory, or take a share or a disk along.
-    let mountinfo = fs::read("/proc/self/mountinfo")?;
-    if RealPath::of(&directory.path).has_mount_point(&String::from_utf8_lossy(&mountinfo)) {
+    if RealPath::of(&directory.path).has_mount_point(&Mount::list()?) {
         return Err(io::Error::other("a file system is mounted at or below it"));
     }
     let path = Path::new(&directory.path);
