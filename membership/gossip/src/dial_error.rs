@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use membership::id::{CellId, NodeId};
+use membership::wire::PREVIOUS_RELEASE;
 
 /// The reason a connection attempt failed. The node keeps retrying.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,9 +29,13 @@ pub enum DialError {
     #[error("the member at {addr} is in cell {theirs}, but this node is in cell {ours}: join a member of the same cell", theirs = .theirs.0, ours = .ours.0)]
     OtherCell { addr: SocketAddr, theirs: CellId, ours: CellId },
     #[error(
-        "the member at {addr} supports protocol versions {theirs:?}, but this node supports {ours:?}: upgrade the older of the two"
+        "the member at {addr} supports protocol versions {theirs:?}, but this node supports {ours:?}: upgrade this node"
     )]
     Version { addr: SocketAddr, theirs: (u16, u16), ours: (u16, u16) },
+    #[error(
+        "the node at {addr} runs a shoal older than {PREVIOUS_RELEASE} (protocol {protocol}), so this node does not connect to it. Upgrade that host. A cluster of that version must be upgraded to {PREVIOUS_RELEASE} first, or else stop shoal on all hosts, replace the binaries and start it again"
+    )]
+    Outdated { addr: SocketAddr, protocol: u16 },
     #[error(
         "this node was removed from the cluster, according to the member at {addr}: remove its data directory to rejoin as a new node"
     )]

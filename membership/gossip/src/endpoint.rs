@@ -143,6 +143,7 @@ impl Gossip {
             large_reads: Semaphore::new(LARGE_READS),
             port_checks: Arc::new(Semaphore::new(MAX_PORT_CHECKS)),
             warned_peers: Mutex::default(),
+            outdated: Mutex::default(),
             tickets: Arc::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),

@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use crate::calls::{self, CallError, CallReader};
+use crate::dial_error::DialError;
 use crate::event::{EVENT_QUEUE_CAPACITY, GossipEvent, PortStatus};
 use crate::facts::PublishError;
 use crate::frame::{CloseCode, TAG_CORE, TrafficClass};
@@ -324,6 +325,11 @@ impl GossipHandle {
     /// [`Self::set_peers`].
     pub fn set_pools(&self, restricted: BTreeSet<NodeId>, members: BTreeSet<NodeId>) {
         locked(&self.net().peers).pools.set(restricted, members);
+    }
+
+    /// Returns a [`DialError::Outdated`] for each node that has recently been refused for its version.
+    pub fn outdated_nodes(&self) -> Vec<DialError> {
+        locked(&self.net().outdated).list(Instant::now())
     }
 
     pub fn stats(&self) -> Stats {

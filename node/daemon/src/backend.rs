@@ -91,6 +91,7 @@ impl LocalNode {
 
     pub(super) fn reporter(&self) -> Reporter {
         Reporter {
+            gossip: self.gossip.clone(),
             audit: self.audit.clone(),
             history: self.history.clone(),
             lock_problem: Arc::clone(&self.lock_problem),

@@ -307,12 +307,11 @@ impl CoreLoop {
     fn report_seed_failure(&self, seed: &str, error: &DialError) {
         let about = format!("joining at {seed}");
         // A seed that is down is reported as a member, and one that was removed no longer matters. Neither does a stored one that
-        // has moved to another address, once the node knows other members.
+        // has moved to another address, once the node knows other members. The host's report lists one that is too old.
         let is_configured = self.configured_seeds.iter().any(|other| other == seed);
-        if let DialError::Unreachable { addr } = error
-            && (self.node.is_known_address(*addr)
-                || !is_configured && self.node.members().len() > 1)
-        {
+        let is_irrelevant = matches!(error, DialError::Unreachable { addr }
+            if self.node.is_known_address(*addr) || !is_configured && self.node.members().len() > 1);
+        if is_irrelevant || matches!(error, DialError::Outdated { .. }) {
             let cleared = Notice::Problems { about, texts: Vec::new() };
             let mut status = self.local_status.lock().unwrap_or_else(PoisonError::into_inner);
             status.record(&cleared, self.clocks.now().wall);

@@ -65,6 +65,7 @@ impl Versioned for TimingReport {
 /// Builds this host's report.
 #[derive(Clone, Debug)]
 pub(super) struct Reporter {
+    pub(super) gossip: gossip::GossipHandle,
     pub(super) engine: Option<DockerClient>,
     pub(super) images: Option<Arc<Images>>,
     pub(super) audit: AuditLog,
@@ -121,6 +122,7 @@ impl Reporter {
         warnings.extend(self.history.journal.warning());
         warnings.extend(locked(&self.lock_problem).clone());
         warnings.extend(self.volume_admin.iter().flat_map(|admin| admin.warnings()));
+        warnings.extend(self.gossip.outdated_nodes().iter().map(ToString::to_string));
         warnings.extend(supervisor::panic_warning());
         warnings
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use membership::id::NodeId;
 use membership::paths::redial::Endpoints;
 use quinn::{ConnectionError, ReadError, ReadToEndError, VarInt, WriteError};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, info};
 
 use crate::dial_error::DialError;
@@ -67,6 +67,7 @@ pub(crate) async fn run_dialler(
         });
     };
     if let Some(error) = rejection_reason(net, &quic, peer, &theirs) {
+        note_version(net, &quic, peer, &theirs);
         quic.close(CloseCode::Refused.code(), error.to_string().as_bytes());
         return Err(error);
     }
@@ -164,6 +165,9 @@ fn rejection_reason(
         HelloVerdict::OtherCell => {
             DialError::OtherCell { addr, theirs: theirs.cell, ours: ours.cell }
         }
+        HelloVerdict::Version if theirs.is_outdated() => {
+            DialError::Outdated { addr, protocol: theirs.versions.1 }
+        }
         HelloVerdict::Version => {
             DialError::Version { addr, theirs: theirs.versions, ours: ours.versions }
         }
@@ -219,6 +223,7 @@ pub(crate) async fn run_acceptor(
         return Ok(());
     }
     debug!(%peer, addr = %quic.remote_address(), verdict = ?ours.verdict, "connection refused");
+    note_version(net, &quic, peer, &theirs);
     if ours.verdict != HelloVerdict::Duplicate {
         net.counters.refused.add(1);
     }
@@ -227,6 +232,14 @@ pub(crate) async fn run_acceptor(
     }
     quic.close(CloseCode::Refused.code(), b"refused");
     Ok(())
+}
+
+/// Reports a refused peer to the operator if it needs an upgrade. A removed one does not.
+fn note_version(net: &Net, quic: &quinn::Connection, peer: NodeId, theirs: &Hello) {
+    if theirs.is_outdated() && !locked(&net.peers).is_removed(peer) {
+        let addr = reachable_addr(theirs.addr, quic);
+        locked(&net.outdated).note(peer, addr, theirs.versions.1, Instant::now());
+    }
 }
 
 fn decide_verdict(
@@ -317,6 +330,7 @@ fn admit(
             if changed {
                 info!(%peer, addr = %connection.advertised, incarnation = connection.incarnation.0, dialled = connection.dialled, relayed = connection.is_relayed(), "connected");
                 net.blob_connections.forget(peer);
+                locked(&net.outdated).forget(peer);
                 net.note_connected(&connection);
             }
             for frame in held {

@@ -171,6 +171,11 @@ impl Hello {
         })
     }
 
+    /// Whether the sender is too old for this build.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.versions.1 < MIN_PROTOCOL_VERSION
+    }
+
     /// Checks for a cluster, version or cell mismatch. Does not check the sender's identity.
     pub(crate) fn mismatch(&self, ours: &Self) -> Option<HelloVerdict> {
         if self.cluster != ours.cluster {

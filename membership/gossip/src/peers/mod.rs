@@ -12,6 +12,7 @@ pub(crate) mod directory;
 pub(crate) mod hello;
 pub(crate) mod keep_alive;
 pub(crate) mod net;
+pub(crate) mod outdated;
 pub mod port_check;
 pub(crate) mod receive;
 #[cfg(test)]

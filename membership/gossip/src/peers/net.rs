@@ -23,6 +23,7 @@ use crate::peers::blobs::BlobConnections;
 use crate::peers::connection::Connection;
 use crate::peers::directory::{PeerTable, SendOutcome};
 use crate::peers::hello::{Hello, HelloVerdict, PROTOCOL_VERSIONS};
+use crate::peers::outdated::OutdatedNodes;
 use crate::peers::routing::Routing;
 use crate::peers::sessions::Sessions;
 use crate::peers::tunnel::Tunnels;
@@ -70,6 +71,7 @@ pub(crate) struct Net {
     pub(crate) port_checks: Arc<Semaphore>,
     /// Peers for which a malformed frame has already been logged.
     pub(crate) warned_peers: Mutex<BTreeSet<NodeId>>,
+    pub(crate) outdated: Mutex<OutdatedNodes>,
     pub(crate) tickets: Arc<Tickets>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,

@@ -271,7 +271,26 @@ async fn mismatched_hello_is_rejected_with_a_reason() {
 }
 
 #[tokio::test]
-async fn unsupported_version_is_reported_to_the_joining_node() {
+async fn a_node_before_the_previous_release_is_listed_once_until_it_is_upgraded() {
+    let (token, handle, _events) = start_cluster().await;
+    let mut rogue = Rogue::new(&token);
+    rogue.hello.versions = (4, 21);
+    for _ in 0..3 {
+        let quic = rogue.connect(handle.local_addr()).await;
+        let response = rogue.send_hello(&quic, &rogue.hello.encode()).await.unwrap();
+        assert_eq!(response.verdict, HelloVerdict::Version);
+        quic.close(0u32.into(), b"");
+    }
+    let refusal = DialError::Outdated { addr: rogue.hello.addr, protocol: 21 };
+    assert_eq!(handle.outdated_nodes(), [refusal]);
+
+    rogue.hello.versions = (4, 22);
+    rogue.join(handle.local_addr()).await;
+    assert_eq!(handle.outdated_nodes(), []);
+}
+
+/// Joins through a member that has these versions. Returns its address, the error, and the nodes that are then listed as outdated.
+async fn join_through(versions: (u16, u16)) -> (SocketAddr, DialError, Vec<DialError>) {
     let token = Token::generate().unwrap();
     let rogue = Arc::new(Rogue::new(&token));
     let addr = rogue.endpoint.local_addr().unwrap();
@@ -281,13 +300,13 @@ async fn unsupported_version_is_reported_to_the_joining_node() {
             let quic = incoming.await.unwrap();
             let (mut send, mut receive) = quic.accept_bi().await.unwrap();
             receive.read_to_end(MAX_HELLO_BYTES).await.unwrap();
-            let hello = Hello { versions: (40, 41), ..member.hello.clone() };
+            let hello = Hello { versions, ..member.hello.clone() };
             send.write_all(&hello.encode()).await.unwrap();
             send.finish().unwrap();
             quic.closed().await;
         }
     });
-    let (_handle, mut events) = start_node(&token, vec![addr.to_string()]).await;
+    let (handle, mut events) = start_node(&token, vec![addr.to_string()]).await;
     let error = timeout(TIMEOUT, async {
         loop {
             if let GossipEvent::SeedFailed { error, .. } = events.recv().await.unwrap() {
@@ -296,7 +315,20 @@ async fn unsupported_version_is_reported_to_the_joining_node() {
         }
     });
     let error = error.await.unwrap();
+    (addr, error, handle.outdated_nodes())
+}
+
+#[tokio::test]
+async fn unsupported_version_is_reported_to_the_joining_node() {
+    let (addr, error, outdated) = join_through((40, 41)).await;
     assert_eq!(error, DialError::Version { addr, theirs: (40, 41), ours: PROTOCOL_VERSIONS });
+    assert_eq!(outdated, []);
+
+    let (addr, error, outdated) = join_through((4, 21)).await;
+    assert_eq!(error, DialError::Outdated { addr, protocol: 21 });
+    let text = error.to_string();
+    assert!(text.contains("to 0.7.0 first") && text.contains("stop shoal on all hosts"), "{text}");
+    assert_eq!(outdated, [error]);
 }
 
 #[tokio::test]
