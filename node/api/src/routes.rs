@@ -1,13 +1,15 @@
 //! All routes, each with the permission that it needs and its name in the audit log. A request without a route goes to the
 //! engine, and needs the role admin.
 
+mod previous;
+
 use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request};
 use axum::handler::Handler;
 use axum::http::Method;
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::from_fn_with_state;
 use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use futures_util::FutureExt;
@@ -290,9 +292,6 @@ fn own_routes() -> Vec<Route> {
         delete("/shoal/v1/ipv6", ADMIN, extensions::ipv6::disable).change("ipv6 off"),
         post("/shoal/v1/cluster-name", ADMIN, extensions::cluster_name::set).change("cluster name").on_members(),
         get("/shoal/v1/uncovered-volumes", VIEWER, backup_targets::uncovered).on_members(),
-        // Released names. The CLI uses them, because older daemons have no others.
-        post("/shoal/v1/ticket", ADMIN, extensions::single_use_token).change("token create").on_members(),
-        post("/shoal/v1/volumes/{name}/take", ADMIN, backup::force_promote).change("volume force-promote"),
     ]
 }
 
@@ -367,16 +366,13 @@ fn dashboard_routes() -> Vec<Route> {
 }
 
 fn all() -> impl Iterator<Item = Route> {
-    let with_released_keys = own_routes().into_iter().map(|route| Route {
-        handler: route.handler.route_layer(from_fn(extensions::add_released_keys)),
-        ..route
-    });
     swarm_routes()
         .into_iter()
         .chain(engine_routes())
-        .chain(with_released_keys)
+        .chain(own_routes())
         .chain(security_routes())
         .chain(dashboard_routes())
+        .chain(previous::routes())
 }
 
 /// The method, the path pattern and the permission of each route.

@@ -156,15 +156,14 @@ async fn test(client: &Client, name: &str) -> Outcome {
 fn print(Notifications { targets, silences }: Notifications) -> Outcome {
     let (mut rows, mut problems) = (Vec::new(), Vec::new());
     for target in targets {
-        let NotificationSettings { name, format, namespace, heartbeat_secs } = target.settings;
+        let NotificationSettings { name, namespace, heartbeat_secs, .. } = target.settings;
         let state = match &target.error {
             _ if target.paused => "paused",
             Some(_) => "failing",
             None => "active",
         };
         problems.extend(target.error.map(|error| format!("{name}: {error}")));
-        let format = if target.format.is_empty() { format.name() } else { target.format.as_str() };
-        let format = format.to_owned() + if target.deploys { ", deploys" } else { "" };
+        let format = target.format + if target.deploys { ", deploys" } else { "" };
         rows.push(vec![
             name,
             heartbeat_secs.map_or(format, |secs| format!("heartbeat {secs}s")),

@@ -166,11 +166,8 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    /// Returns the warnings for a response with the released keys, as an older daemon sends it.
     fn warnings(status: &Value) -> Vec<String> {
-        let mut status = status.clone();
-        shoal_wire::v1::add_aliases("/shoal/v1/status", &mut status);
-        super::warnings(&decode(status).unwrap())
+        super::warnings(&decode(status.clone()).unwrap())
     }
 
     #[test]
@@ -200,11 +197,11 @@ mod tests {
         let status = json!({
             "node": {
                 "engine": {"state": "unavailable", "since": "2026-01-31T12:00:00Z", "reason": "no answer"},
-                "holding_back": {"reason": "alone", "at_most_ms": 4500},
+                "failover_suspension": {"reason": "alone", "at_most_ms": 4500},
             },
             "services": {"shadowed": [{"name": "web", "id": "aaa", "shadowed_by": "bbb"}]},
             "conflicts": [{"id": "abcdefabcdefabcdef", "text": "CONFLICT web"}],
-            "certificates": [{"name": "a", "trouble": null}, {"name": "b", "trouble": "no new certificate for b"}],
+            "certificates": [{"name": "a", "error": null}, {"name": "b", "error": "no new certificate for b"}],
             "warnings": ["disk full"],
         });
         let lines = warnings(&status);

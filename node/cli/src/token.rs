@@ -38,7 +38,7 @@ pub(crate) async fn run(client: &Client, flags: &TokenFlags) -> Outcome {
     let response = if let Some(pool) = &flags.pool {
         client.post(&format!("/shoal/v1/token/pool/{pool}"), &json!({})).await?
     } else if flags.single_use {
-        client.post("/shoal/v1/ticket", &json!({})).await?
+        client.post("/shoal/v1/token/single-use", &json!({})).await?
     } else if flags.action == Some(TokenAction::Rotate) {
         client.post("/shoal/v1/token/rotate", &json!({})).await?
     } else {

@@ -145,7 +145,7 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
             conflict_copies::promote(client, &conflict_copy).await
         }
         VolumeCommand::ForcePromote { volume, node } => {
-            let path = action_path(&volume, "take", node.as_deref());
+            let path = action_path(&volume, "force-promote", node.as_deref());
             client.transfer(Method::POST, &path, Empty::new()).await.map_err(restore_failure)?;
             let host = node.as_deref().unwrap_or("this node");
             print_line(format!("{volume}: its service continues with the data on {host}"))

@@ -273,9 +273,7 @@ impl Client {
     ) -> Result<Value, ClientError> {
         let bytes = body.map(|value| Bytes::from(value.to_string())).unwrap_or_default();
         let response = self.send_bytes(method, path, bytes).await?;
-        let mut body = Self::json(check(response, StatusCode::is_success).await?).await?;
-        shoal_wire::v1::add_aliases(path, &mut body);
-        Ok(body)
+        Self::json(check(response, StatusCode::is_success).await?).await
     }
 
     async fn send_bytes(

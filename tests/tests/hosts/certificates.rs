@@ -90,7 +90,7 @@ fn one_order_serves_all_hosts_and_survives_loss_of_the_ordering_host() -> Result
         ensure!(proxy.has_pending(), "{:?}", status(&bed, 0, "late.example"));
         Ok(())
     })?;
-    let orders = status(&bed, 0, "late.example")?["orders"].as_str().map(str::to_owned);
+    let orders = status(&bed, 0, "late.example")?["ordered_by"].as_str().map(str::to_owned);
     let lost = (0..HOSTS).find(|index| Some(bed.host(*index).name()) == orders);
     let Some(lost) = lost else { bail!("no host is ordering: {orders:?}") };
     bed.unplug(lost)?;
@@ -148,7 +148,7 @@ fn a_wildcard_is_issued_and_renewed_without_port_80_although_the_ordering_host_i
     )?;
     let present =
         wait_for("the hook to hang", secs(120), || ca.dns_hook_calls()?.pop().context("no call"))?;
-    let lost = usize::from(status(&bed, 0, "*.shop.example")?["orders"] == bed.host(1).name());
+    let lost = usize::from(status(&bed, 0, "*.shop.example")?["ordered_by"] == bed.host(1).name());
     wait_for("the order to reach the other host", secs(60), || {
         let entry = status(&bed, 1 - lost, "*.shop.example")?;
         ensure!(entry["in_progress"] == true, "{entry}");

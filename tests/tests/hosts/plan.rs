@@ -61,7 +61,7 @@ fn due_job_slots_restart_where_planned() -> Result<()> {
     wait_placement(&bed, &expected).context("drained")?;
 
     let later = bed.host(1).shoal_json(["explain", "work.8"])?;
-    ensure!(later["fate"] == "later", "{later}");
+    ensure!(later["outcome"] == "later", "{later}");
     let runs = bed.host(1).shoal_json(["explain", "work.0"])?;
     ensure!(runs["holder"]["phase"] == "ready", "{runs}");
 
@@ -179,7 +179,7 @@ fn check_scale(bed: &Testbed) -> Result<()> {
 fn check_drain(bed: &Testbed) -> Result<()> {
     let name = bed.host(1).name();
     let plan = bed.host(3).shoal_json(["plan", "--drain", &name])?;
-    ensure!(plan["counts"]["handed_over"] != 0 && plan["whole"] == true, "{plan}");
+    ensure!(plan["counts"]["handed_over"] != 0 && plan["fully_placed"] == true, "{plan}");
     let expected = predicted(bed, &plan)?;
     bed.host(0).shoal(["node", "update", "--availability", "drain", &name])?;
     // Leave the host drained: reactivating it would trigger rebalancing.
@@ -193,7 +193,7 @@ fn check_crash(bed: &mut Testbed) -> Result<()> {
     let plan = bed.host(lost).shoal_json(["plan", "--kill", &name])?;
     let other = bed.host(0).shoal_json(["plan", "--kill", &name])?;
     ensure!(plan["services"] == other["services"], "two nodes predict {plan} and {other}");
-    let moves = plan["counts"]["replaced"].as_u64().unwrap_or_default();
+    let moves = plan["counts"]["failed_over"].as_u64().unwrap_or_default();
     let expected = predicted(bed, &plan)?;
     let was = running(bed).values().filter(|host| **host == lost).count() as u64;
     ensure!(moves == was, "{was} run there, {moves} moves predicted: {plan}");

@@ -64,7 +64,9 @@ fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
         Ok(listed)
     })?;
     ensure!(
-        listed["hosts"][0]["why"].as_str().is_some_and(|reason| reason.contains("4 replicas wait")),
+        listed["hosts"][0]["reason"]
+            .as_str()
+            .is_some_and(|reason| reason.contains("4 replicas wait")),
         "{listed}"
     );
     let first = format!("{}:{PORT}", bed.host(0).address());

@@ -43,10 +43,9 @@ pub(super) mod what_if;
 pub(super) mod what_if_json;
 
 use axum::Json;
-use axum::extract::{Path, Query, Request};
+use axum::extract::{Path, Query};
 use axum::http::StatusCode;
-use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use serde::Deserialize;
@@ -65,19 +64,6 @@ use crate::requests::lookup::{self, Named};
 use crate::responses::node_json;
 use crate::state::Api;
 use crate::v1;
-
-/// Middleware that adds the released names of renamed keys to a response.
-pub(crate) async fn add_released_keys(request: Request, next: Next) -> Response {
-    let path = request.uri().path().to_owned();
-    let response = next.run(request).await;
-    if response.status() != StatusCode::OK || !v1::has_aliases(&path) {
-        return response;
-    }
-    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
-    let mut body = serde_json::from_slice(&bytes).unwrap_or_default();
-    v1::add_aliases(&path, &mut body);
-    Json(body).into_response()
-}
 
 pub(crate) async fn status(api: Api) -> Json<v1::Status> {
     let (diagnosis, cluster, members) = tokio::join!(

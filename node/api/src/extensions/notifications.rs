@@ -6,7 +6,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use membership::time::Millis;
 use shoal_model::io::command::Command;
-use shoal_model::io::notifications::{MessageFormat, NotificationChange, NotificationSettings};
+use shoal_model::io::notifications::NotificationChange;
 use shoal_model::rfc3339::with_seconds;
 use shoal_notifications::Message;
 use shoal_secrets::vault::notification_target_name;
@@ -24,7 +24,7 @@ pub(crate) async fn list(api: Api) -> Json<v1::Notifications> {
         tokio::join!(api.backend.notification_targets(), api.backend.silences());
     let targets = targets.into_iter().map(|(target, log)| v1::NotificationTarget {
         format: target.settings.format.name().to_owned(),
-        settings: with_released_format(target.settings),
+        settings: target.settings,
         origin: target.origin,
         deploys: target.deploys_since.is_some(),
         paused: target.is_paused,
@@ -36,14 +36,6 @@ pub(crate) async fn list(api: Api) -> Json<v1::Notifications> {
         until: with_seconds(silence.until),
     });
     Json(v1::Notifications { targets: targets.collect(), silences: silences.collect() })
-}
-
-/// See [`v1::NotificationTarget::settings`].
-fn with_released_format(mut settings: NotificationSettings) -> NotificationSettings {
-    if settings.format == MessageFormat::Telegram {
-        settings.format = MessageFormat::Json;
-    }
-    settings
 }
 
 pub(crate) async fn add(api: Api, body: Bytes) -> ChangeResult {

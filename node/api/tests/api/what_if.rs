@@ -29,9 +29,9 @@ async fn plan_moves_only_the_lost_hosts_replicas() {
     let server = Server::start().await;
     with_web(&server, 6).await;
     let result = plan(&server, json!({ "kill": ["beta"] })).await;
-    assert_eq!(result["supposed"], "lose beta");
-    assert_eq!(result["whole"], true);
-    assert_eq!(result["counts"]["replaced"], 2);
+    assert_eq!(result["assumptions"], "lose beta");
+    assert_eq!(result["fully_placed"], true);
+    assert_eq!(result["counts"]["failed_over"], 2);
     assert_eq!(result["counts"]["pending"], 0);
     assert_eq!(result["quorum"], json!({ "alive": 2, "all": 3 }));
     let web = &result["services"][0];
@@ -58,12 +58,15 @@ async fn unplaceable_replicas_are_pending_with_a_reason() {
     with_web(&server, 12).await;
     // Three hosts with four cores each are fully reserved.
     let result = plan(&server, json!({ "kill": ["self"], "scale": { "web": 13 } })).await;
-    assert_eq!(result["whole"], false);
+    assert_eq!(result["fully_placed"], false);
     assert_eq!(result["counts"]["pending"], 5);
-    let reason = result["services"][0]["pending"][0]["why"].as_str().unwrap();
+    let reason = result["services"][0]["pending"][0]["reason"].as_str().unwrap();
     assert!(reason.contains("no suitable node") && reason.contains("alpha is down"), "{reason}");
     let result = plan(&server, json!({ "kill": ["alpha"], "add": [{ "count": 2 }] })).await;
-    assert_eq!((&result["whole"], &result["counts"]["replaced"]), (&json!(true), &json!(4)));
+    assert_eq!(
+        (&result["fully_placed"], &result["counts"]["failed_over"]),
+        (&json!(true), &json!(4))
+    );
     assert_eq!(
         result["services"][0]["moves"][0]["to"]["name"].as_str().map(|n| &n[..4]),
         Some("new-")
@@ -91,7 +94,7 @@ async fn plan_and_explain_report_job_progress() {
         (&json!(2), &json!(0))
     );
     let done = server.get("/shoal/v1/explain/work.4").await.json();
-    assert_eq!((&done["fate"], &done["holder"]), (&json!("done"), &Value::Null));
+    assert_eq!((&done["outcome"], &done["holder"]), (&json!("done"), &Value::Null));
     let none = server.get("/shoal/v1/explain/work.5").await.json();
     assert_eq!(none["text"], "the job has 5 slots, numbered from 0");
 }
@@ -141,12 +144,12 @@ async fn a_replica_a_service_and_a_task_are_explained() {
     let hosts = replica["hosts"].as_array().unwrap();
     assert_eq!(hosts.len(), 3);
     assert_eq!(hosts[0]["rank"], 0);
-    assert_eq!(hosts[0]["holds_it"], true, "the others hold one each");
-    assert_eq!(replica["fate"], "stays, first choice");
+    assert_eq!(hosts[0]["is_holder"], true, "the others hold one each");
+    assert_eq!(replica["outcome"], "stays, first choice");
     assert!(hosts[1]["reason"].as_str().unwrap().contains("runs 1 of this service"), "{replica}");
 
     let all = server.get("/shoal/v1/explain/web").await.json();
-    assert_eq!((&all["of"], all["slots"].as_array().unwrap().len()), (&json!(3), 3));
+    assert_eq!((&all["total_slots"], all["slots"].as_array().unwrap().len()), (&json!(3), 3));
     let task = replica["holder"]["task"].as_str().unwrap();
     let by_task = server.get(&format!("/shoal/v1/explain/{task}")).await.json();
     assert_eq!(
@@ -154,39 +157,8 @@ async fn a_replica_a_service_and_a_task_are_explained() {
         (&json!("web.2"), &json!("running"))
     );
     let gone = server.get("/shoal/v1/explain/web.9").await.json();
-    assert_eq!(gone["fate"], "not wanted");
+    assert_eq!(gone["outcome"], "not wanted");
     let unknown = server.get("/shoal/v1/explain/nope.1").await;
     assert_eq!(unknown.status, 404);
     assert_eq!(unknown.json()["message"], "nope.1 is not a service, a SERVICE.SLOT or a task");
-}
-
-#[tokio::test]
-async fn renamed_keys_are_also_sent_under_their_released_names() {
-    let server = Server::start().await;
-    with_web(&server, 6).await;
-    let mut all = json!({});
-    all["plan"] = plan(&server, json!({ "kill": ["beta"] })).await;
-    for path in ["status", "members", "hosts", "load", "explain/web", "explain/web.1"] {
-        all[path.replace('/', "-")] = server.get(&format!("/v1.41/shoal/v1/{path}")).await.json();
-    }
-    for (object, released) in [
-        ("/plan", "supposed whole taken asked"),
-        ("/plan/counts", "replaced evened"),
-        ("/plan/services/0", "wanted later"),
-        ("/plan/services/0/moves/0", "backups"),
-        ("/plan/hosts/0", "tight"),
-        ("/status/node", "holding_back"),
-        ("/status/members/0", "settling"),
-        ("/members/0", "settling"),
-        ("/hosts", "keeper trouble"),
-        ("/load", "silent"),
-        ("/explain-web", "taken of"),
-        ("/explain-web/slots/0", "fate first"),
-        ("/explain-web.1", "taken asked fate first"),
-        ("/explain-web.1/hosts/0", "holds_it race_place"),
-    ] {
-        for key in released.split(' ') {
-            assert!(all.pointer(&format!("{object}/{key}")).is_some(), "{object} lacks {key}");
-        }
-    }
 }

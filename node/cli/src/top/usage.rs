@@ -241,16 +241,14 @@ mod tests {
 
     use super::*;
 
-    /// Returns a sample with the released keys, as an older daemon sends it.
-    fn load(at_ms: u64, cpu_us: u64, taken: u64) -> Load {
+    fn load(at_ms: u64, cpu_us: u64, received: u64) -> Load {
         let task = |slot: &str, cpu_us: u64| json!({ "service": "web", "slot": slot, "cpu_us": cpu_us, "memory_bytes": 1024 });
-        let mut load = json!({ "hosts": [{ "name": "a", "load": {
+        let load = json!({ "hosts": [{ "name": "a", "load": {
             "at_ms": at_ms, "cores": 2, "cpu_us": cpu_us * 3, "memory_bytes": 1, "memory_total": 4,
             "tasks": [task("1", cpu_us), task("2", 5)],
-            "requests": [{ "service": "web", "taken": taken, "errors": taken / 10 }],
+            "requests": [{ "service": "web", "received": received, "errors": received / 10 }],
             "failed": {},
-        } }], "silent": [{ "name": "b", "why": "timed out" }] });
-        shoal_wire::v1::add_aliases("/shoal/v1/load", &mut load);
+        } }], "unresponsive": [{ "name": "b", "reason": "timed out" }] });
         crate::client::decode(load).unwrap()
     }
 

@@ -88,7 +88,7 @@ fn telegram_gets_its_chat_in_the_body_and_its_refusal_is_shown_without_the_token
     }
     assert!(node.ok("notify ls").contains("telegram, deploys"));
     let listed: Value = serde_json::from_str(&node.ok("notify ls --format json")).unwrap();
-    assert_eq!(listed["targets"][0]["settings"]["format"], "json", "older clients must read it");
+    assert_eq!(listed["targets"][0]["settings"]["format"], "telegram");
 
     let refusal = r#"{"ok":false,"error_code":400,"description":"no chat for 12:hunter2"}"#;
     let _requests = start_receiver_at(&node, path, "200 OK", refusal);

@@ -25,7 +25,7 @@ async fn plan_lists_moves_and_exits_with_3_if_replicas_stay_pending() {
         assert!(table.contains(expected), "{expected}: {table}");
     }
     let found = server.run(&["plan", "--kill", "beta", "--format", "json"]).await.json();
-    assert_eq!(found["counts"]["replaced"], json!(2));
+    assert_eq!(found["counts"]["failed_over"], json!(2));
 
     let tight = server.run(&["plan", "--kill", "beta", "--scale", "web=9"]).await;
     assert_eq!(tight.code, 3, "{tight:?}");

@@ -14,7 +14,6 @@ macro_rules! responses {
 
 mod access;
 mod addresses;
-mod aliases;
 mod audit;
 mod backups;
 mod builds;
@@ -41,7 +40,6 @@ mod volume_usage;
 
 pub use access::*;
 pub use addresses::*;
-pub use aliases::{add_aliases, has_aliases};
 pub use audit::*;
 pub use backups::*;
 pub use builds::*;

@@ -9,7 +9,6 @@ use shoal_model::io::notifications::NotificationSettings;
 pub struct NewNotificationTarget {
     pub settings: NotificationSettings,
     pub url: String,
-    /// It is not among the settings, whose unknown keys an older node would ignore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deploys: bool,
 }
@@ -27,9 +26,8 @@ responses! {
     }
 
     pub struct NotificationTarget {
-        /// Its `format` is `json` for Telegram, because a client of 0.5.0 cannot read a list with a format that it lacks.
         pub settings: NotificationSettings,
-        /// The name of the target's true format. Empty from an older daemon.
+        /// The name of the format in `settings`.
         pub format: String,
         pub origin: String,
         pub deploys: bool,
