@@ -440,6 +440,7 @@ async fn send_over(
     tokio::spawn(connection.with_upgrades());
     let request = request
         .header("Host", "shoal")
+        .header("User-Agent", concat!("shoal/", env!("CARGO_PKG_VERSION")))
         .body(body)
         .map_err(|error| ClientError::Interrupted(error.to_string()))?;
     sender.send_request(request).await.map_err(broken)

@@ -14,6 +14,7 @@ pub mod rfc3339;
 pub mod settings;
 pub mod slot;
 pub mod spec;
+pub mod stack_record;
 pub mod subnet;
 pub mod terminal;
 pub mod timing;

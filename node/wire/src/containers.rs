@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use membership::time::Wall;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
 use shoal_model::io::runtime::label;
+use shoal_model::stack_record::RestartPolicy;
 
 /// Internal label: On the container that protects volumes from pruning: the node's id.
 pub const ANCHOR_LABEL: &str = "shoal.anchor";
@@ -132,14 +133,6 @@ pub struct Config {
 #[serde(rename_all = "PascalCase")]
 pub struct HostConfig {
     pub restart_policy: RestartPolicy,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct RestartPolicy {
-    pub name: String,
-    #[serde(default)]
-    pub maximum_retry_count: u64,
 }
 
 #[derive(Clone, Debug, Deserialize)]

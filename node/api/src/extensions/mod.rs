@@ -27,6 +27,7 @@ pub(super) mod one_offs;
 pub(super) mod operations;
 mod peers;
 pub(super) mod port_forward;
+mod previous;
 mod problems;
 pub(super) mod project_ports;
 pub(super) mod releases;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::Path;
+use axum::http::HeaderMap;
 use membership::time::Wall;
 use serde_json::Value;
 use shoal_model::io::command::{Command, Reply};
@@ -17,7 +18,7 @@ use shoal_model::rfc3339;
 use shoal_model::spec::json::name_of;
 use shoal_system::clock::wall_now;
 
-use super::peers;
+use super::{peers, previous};
 use crate::error::ApiError;
 use crate::requests::filters::Params;
 use crate::state::{Api, read_typed};
@@ -46,10 +47,12 @@ pub(crate) async fn list(
 pub(crate) async fn begin(
     api: Api,
     Path(stack): Path<String>,
+    headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<v1::StartedRelease>, ApiError> {
     api.claim(&stack)?;
     let v1::NewRelease { after, origin, returns_to } = read_typed(&body)?;
+    previous::check_release(&api, &headers, &stack, &origin).await?;
     let (id, author) = (rand::random(), api.caller.name().to_owned());
     let kind = returns_to.map_or(ReleaseKind::Deploy, ReleaseKind::Rollback);
     change(&api, &stack, id, ReleaseStep::Begin { after, kind, author, origin }).await?;

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use serde_json::{Value, json};
 use shoal_compose::Stack;
+use shoal_model::stack_record::RestartPolicy;
 use shoal_release::Verdict;
-use shoal_wire::containers::{InspectedContainer, ListedContainer, RestartPolicy};
+use shoal_wire::containers::{InspectedContainer, ListedContainer};
 
 use super::apply::{self, Options};
 use super::builds::Builds;
@@ -150,11 +151,10 @@ async fn switch(
         let moves = Moves::prepare(client, &directories).await?;
         let plan = Plan::new(client, held, project.cluster.clone(), Purpose::Deploy).await?;
         check_placement(&plan, &old.host.name)?;
-        let mut original = old.original.clone();
-        original.created.extend(paths_of_new_objects(&plan));
+        let new_objects = paths_of_new_objects(&plan);
         let plan = apply::prepare(client, plan).await?;
-        original.save(client, name).await?;
-        Ok::<_, Failure>((plan, Vec::from_iter(original.created), moves))
+        let created = old.original.save(client, name, new_objects).await?;
+        Ok::<_, Failure>((plan, Vec::from_iter(created), moves))
     };
     let (plan, created, moves) = match prepared.await {
         Ok(prepared) => prepared,

@@ -1,6 +1,6 @@
 //! `shoal down`: removes a stack, and its volumes only on request. [`plan`] decides what is removed.
 //!
-//! Only the services' specs say which volumes a stack owns. That is therefore stored in a config before they are removed, so
+//! Only the services' specs say which volumes a stack owns. That is therefore stored in its record before they are removed, so
 //! that a later or repeated `down --volumes` deletes the same volumes. The stack's secrets and configs stay for as long as
 //! volumes do, because one may be their key.
 
@@ -8,20 +8,21 @@ mod plan;
 mod returning;
 mod to_compose;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use shoal_model::reason::decode::REMOVAL_PREFIX;
 use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::schema::STACK_LABEL;
+use shoal_model::stack_record::{Ownership, StackRecord};
 use shoal_wire::v1::NewRelease;
 
-use self::plan::{Fate, Inventory, Ownership, Plan, RECORD};
+use self::plan::{Fate, Inventory, Plan};
 pub(crate) use self::returning::refuse_during_return;
-use super::attempts::LastAttempt;
 use super::compose::{self, Compose};
 use super::release::{self, Release};
-use super::{ProjectFlags, StackFlag, Target, history, origin};
+use super::{ProjectFlags, StackFlag, Target, history, origin, record};
 use crate::client::docker::{Asset, Service};
 use crate::client::{Client, Filters};
 use crate::exit::{Code, Failure, Outcome};
@@ -59,8 +60,17 @@ pub(crate) struct RemovalFlags {
     _remove_orphans: bool,
 }
 
-async fn read_record(client: &Client, stack: &str) -> Result<LastAttempt, Failure> {
-    LastAttempt::read_unique(client, stack, RECORD).await
+/// The volumes in the records of all stacks, by stack.
+async fn read_ownerships(client: &Client) -> Result<BTreeMap<String, Ownership>, Failure> {
+    let configs = client.assets(AssetKind::Config, None).await?;
+    let stacks = configs.iter().filter_map(|config| config.fields().labels.remove(STACK_LABEL));
+    let mut ownerships = BTreeMap::new();
+    for stack in BTreeSet::from_iter(stacks) {
+        if let Some(ownership) = record::parse(&stack, &configs)?.volumes {
+            ownerships.insert(stack, ownership);
+        }
+    }
+    Ok(ownerships)
 }
 
 async fn list_assets(client: &Client, stack: &str) -> Result<Vec<(AssetKind, Asset)>, Failure> {
@@ -79,8 +89,9 @@ async fn make_plan(
     fate: Fate,
 ) -> Result<Plan, Failure> {
     let (services, others) = stacks::split_off(&client.services_with_counts().await?, stack);
-    let record = read_record(client, stack).await?.value();
-    let mut ownership = Ownership::new(stack, record.as_deref(), &services, external);
+    let mut ownership = record::read(client, stack).await?.volumes.unwrap_or_default();
+    plan::add_mounts(&mut ownership, stack, &services);
+    ownership.external.extend(external);
     let names = match &fate {
         Fate::Returned(returning) => {
             ownership.returning = Some(returning.clone());
@@ -90,7 +101,7 @@ async fn make_plan(
     };
     let inventory = Inventory {
         volumes: FoundVolumes::read(client, stack, &names).await?,
-        all_configs: client.assets(AssetKind::Config, None).await?,
+        recorded: read_ownerships(client).await?,
         networks: client.networks(Some(&Filters::by_stack(stack))).await?,
         assets: list_assets(client, stack).await?,
         services,
@@ -187,9 +198,8 @@ async fn lock(client: &Client, stack: &str, after: u64) -> Result<Release, Failu
 }
 
 async fn remove_services(client: &Client, stack: &str, plan: &Plan) -> Outcome {
-    if let Some(value) = plan.record() {
-        let record = read_record(client, stack).await?;
-        record.replace(client, &value).await?;
+    if let Some(ownership) = plan.ownership_to_store() {
+        record::update(client, stack, |record| record.volumes = Some(ownership.clone())).await?;
     }
     for (index, service) in plan.services.iter().enumerate() {
         match client.remove_service(&service.id).await {
@@ -219,10 +229,12 @@ async fn remove_rest(client: &Client, stack: &str, plan: &Plan, deadline: Instan
         plan.volumes.delete(client).await?;
     }
     if plan.removes_assets() {
-        // The record may have been created after the plan.
+        record::update(client, stack, |record| *record = plan.reduce(record)).await?;
+        let is_record_left = record::read(client, stack).await? != StackRecord::default();
+        let kept = if is_record_left { record::list_names(stack) } else { Vec::new() };
         for (kind, asset) in list_assets(client, stack).await? {
             let name = asset.name();
-            if !plan.keeps_record(name) {
+            if !kept.iter().any(|kept| kept == name) {
                 remove_unless_used(client, kind.name(), &asset.id, name).await?;
             }
         }

@@ -45,6 +45,7 @@ mod progress;
 mod project_size;
 pub(crate) mod pull;
 mod pulled_tags;
+mod record;
 mod registry;
 pub(crate) mod release;
 mod report;
@@ -75,7 +76,6 @@ use shoal_compose::Stack;
 use shoal_wire::v1::{MAX_PLANNED_SERVICES, NewRelease, ReleaseHistory};
 
 use self::access::WiderAccess;
-use self::attempts::LastAttempt;
 use self::builds::Builds;
 use self::compose::Compose;
 use self::directories::{Directories, DirectoryFlags, unpinning};
@@ -337,13 +337,13 @@ async fn deploy_if_new(
         Some(checkout) if flags.if_new => checkout.commit.clone(),
         _ => return build_and_apply(client, project, flags).await,
     };
-    let name = &project.stack.name;
-    let last = LastAttempt::read(client, name, "last-commit", Some(name)).await?;
-    if !last.is(&commit) {
+    let name = project.stack.name.clone();
+    if record::read(client, &name).await?.last_commit.as_ref() != Some(&commit) {
         let outcome = build_and_apply(client, project, flags).await;
         // Any other failure may be temporary, so the next run tries again.
         if matches!(outcome, Ok(Attempt::Done) | Err(Failure { code: Code::NotConverged, .. }))
-            && let Err(failure) = crate::interrupt::shield(last.replace(client, &commit)).await
+            && let Err(failure) =
+                crate::interrupt::shield(record::store_commit(client, &name, &commit)).await
         {
             let result = outcome
                 .map_or_else(|failure| failure.message, |_| "The deploy has succeeded".to_owned());

@@ -1,12 +1,9 @@
 //! Keeps a project from taking over another project's stack, just because their directories have the same name.
-//!
-//! The places that a stack was deployed from are stored in a config, because a label on its services would rerun its jobs.
 
 use std::path::Path;
 
-use super::attempts::LastAttempt;
 use super::compose::Compose;
-use super::{Project, git};
+use super::{Project, git, record};
 use crate::client::Client;
 use crate::escape;
 use crate::exit::{Failure, Outcome};
@@ -15,7 +12,7 @@ use crate::output::note;
 const MAX_ORIGINS: usize = 16;
 
 pub(super) struct Origins {
-    record: LastAttempt,
+    stack: String,
     /// The places of earlier deploys, oldest first.
     known: Vec<String>,
     /// The names of this project: its git repository if it has one, and then its directory.
@@ -25,11 +22,11 @@ pub(super) struct Origins {
 impl Origins {
     pub(super) async fn read(client: &Client, project: &Project<'_>) -> Result<Self, Failure> {
         let name = &project.stack.name;
-        let (record, mut known) = read_record(client, name).await?;
+        let mut known = record::read(client, name).await?.origins;
         if project.cluster.services.is_empty() {
             known.clear();
         }
-        Ok(Self { record, known, own: name_project(&project.compose).await })
+        Ok(Self { stack: name.clone(), known, own: name_project(&project.compose).await })
     }
 
     pub(super) fn check(&self, project: &Project<'_>) -> Outcome {
@@ -65,18 +62,11 @@ impl Origins {
         self.known.retain(|known| !self.own.contains(known));
         self.known.extend(self.own);
         let latest = &self.known[self.known.len().saturating_sub(MAX_ORIGINS)..];
-        if let Err(error) =
-            self.record.replace(client, &serde_json::json!(latest).to_string()).await
-        {
+        let stored = record::update(client, &self.stack, |record| record.origins = latest.to_vec());
+        if let Err(error) = stored.await {
             note(format!("warning: cannot record where the stack was deployed from: {error}"));
         }
     }
-}
-
-async fn read_record(client: &Client, stack: &str) -> Result<(LastAttempt, Vec<String>), Failure> {
-    let record = LastAttempt::read(client, stack, "deployed-from", Some(stack)).await?;
-    let known = record.value().and_then(|value| serde_json::from_str(&value).ok());
-    Ok((record, known.unwrap_or_default()))
 }
 
 async fn name_project(compose: &Compose<'_>) -> Vec<String> {
@@ -105,7 +95,7 @@ pub(super) async fn describe_other_origin(
     compose: &Compose<'_>,
     stack: &str,
 ) -> Result<Option<String>, Failure> {
-    let ((_, known), own) = (read_record(client, stack).await?, name_project(compose).await);
+    let (known, own) = (record::read(client, stack).await?.origins, name_project(compose).await);
     let Some(first) = known.first() else { return Ok(None) };
     let is_other = !own.iter().any(|own| known.contains(own)) && compose.has_default_name(stack);
     Ok(is_other.then(|| {

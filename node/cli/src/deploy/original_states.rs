@@ -3,34 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-use shoal_wire::containers::{InspectedContainer, RestartPolicy};
+use shoal_model::stack_record::{Adoption, OriginalState, PortUse};
+use shoal_wire::containers::InspectedContainer;
 
-use super::attempts::LastAttempt;
+use super::record;
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 
 /// Longer commands would not fit into the record of an unfinished operation.
 const MAX_COMMAND_BYTES: usize = 1_000;
 
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct OriginalState {
-    name: String,
-    pub(super) is_running: bool,
-    pub(super) restart_policy: RestartPolicy,
-}
-
-#[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct OriginalStates {
-    /// By id.
-    containers: BTreeMap<String, OriginalState>,
-    /// The API paths of the networks, secrets and configs that the adoption has added.
-    pub(super) created: BTreeSet<String>,
-}
-
-async fn read_record(client: &Client, stack: &str) -> Result<LastAttempt, Failure> {
-    LastAttempt::read(client, stack, "before-adopt", Some(stack)).await
-}
+pub(super) struct OriginalStates(Adoption);
 
 impl OriginalStates {
     /// Returns what an interrupted run has stored for these containers, and the present state of those that it has not stopped.
@@ -39,49 +22,55 @@ impl OriginalStates {
         stack: &str,
         containers: &[InspectedContainer],
     ) -> Result<Self, Failure> {
-        let stored = read_record(client, stack).await?.value();
-        let Self { containers: mut stored, created } =
-            stored.and_then(|value| serde_json::from_str(&value).ok()).unwrap_or_default();
+        let Adoption { containers: mut stored, created } =
+            record::read(client, stack).await?.adoption.unwrap_or_default();
         let state = |container: &InspectedContainer| {
             let present = || OriginalState {
                 name: container.name().to_owned(),
                 is_running: container.is_running(),
                 restart_policy: container.host_config.restart_policy.clone(),
+                port_use: PortUse::default(),
             };
             (container.id.clone(), stored.remove(&container.id).unwrap_or_else(present))
         };
-        Ok(Self { containers: containers.iter().map(state).collect(), created })
+        Ok(Self(Adoption { containers: containers.iter().map(state).collect(), created }))
     }
 
-    pub(super) async fn save(&self, client: &Client, stack: &str) -> Outcome {
-        read_record(client, stack)
-            .await?
-            .replace(client, &serde_json::json!(self).to_string())
-            .await
+    /// Returns the API paths of all objects that the adoption has added, including those that this run has `created`.
+    pub(super) async fn save(
+        &self,
+        client: &Client,
+        stack: &str,
+        created: Vec<String>,
+    ) -> Result<BTreeSet<String>, Failure> {
+        let mut adoption = self.0.clone();
+        adoption.created.extend(created);
+        record::update(client, stack, |record| record.adoption = Some(adoption.clone())).await?;
+        Ok(adoption.created)
     }
 
     /// Whether an adoption has been interrupted before it has replaced the containers.
     pub(super) async fn are_stored(client: &Client, stack: &str) -> Result<bool, Failure> {
-        Ok(read_record(client, stack).await?.value().is_some())
+        Ok(record::read(client, stack).await?.adoption.is_some())
     }
 
     /// Call it once the containers must not be started again.
     pub(super) async fn forget(client: &Client, stack: &str) -> Outcome {
-        read_record(client, stack).await?.remove(client).await
+        record::update(client, stack, |record| record.adoption = None).await
     }
 
     pub(super) fn of(&self, container: &InspectedContainer) -> Option<&OriginalState> {
-        self.containers.get(&container.id)
+        self.0.containers.get(&container.id)
     }
 
     pub(super) fn has_running(&self) -> bool {
-        self.containers.values().any(|state| state.is_running)
+        self.0.containers.values().any(|state| state.is_running)
     }
 
     /// The commands that return to Compose. `docker compose up` might recreate the containers, which deletes the files inside them.
     pub(super) fn way_back(&self, stack: &str) -> String {
         let mut by_policy: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        for OriginalState { name, restart_policy, .. } in self.containers.values() {
+        for OriginalState { name, restart_policy, .. } in self.0.containers.values() {
             let policy = match (restart_policy.name.as_str(), restart_policy.maximum_retry_count) {
                 ("" | "no", _) => continue,
                 (policy, 0) => policy.to_owned(),

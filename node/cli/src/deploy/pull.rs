@@ -5,10 +5,9 @@ use futures_util::FutureExt;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_release::{Action, Change, DeployStep, Verdict};
 
-use super::attempts::LastAttempt;
 use super::driver::{self, Driver, Finished};
 use super::images::PinnedImage;
-use super::{apply, logins, pulled_tags, release};
+use super::{apply, attempts, logins, pulled_tags, release};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::print_line;
@@ -49,8 +48,9 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
         }
         return print_line(format!("{name} is up to date"));
     }
-    let last = LastAttempt::read(client, name, "last-image", fields.stack()).await?;
-    if last.is(image) {
+    let (config, stack) = (format!("{name:.50}_last-image"), fields.stack());
+    let last = attempts::find_config(client, &config).await?;
+    if last.as_ref().and_then(attempts::read_label).as_ref() == Some(image) {
         return Err(Failure::not_converged(format!(
             "{name} was not changed, because it has been rolled back from this image. To try it again, run\n  shoal service update --image {image} {name}"
         )));
@@ -58,13 +58,14 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
     let mut spec = service.spec.clone();
     latest.write_to(&mut spec);
     print_line(format!("updating {name} to {image}"))?;
-    let (spec, service, last) = (&spec, &service, &last);
+    let (spec, service, config, last) = (&spec, &service, &config, last.as_ref());
     let write = |action| {
         let written = async move {
             let Action::Submit(_) = action else { return Ok(Vec::new()) };
             let mut warnings =
                 apply::submit(client, spec, Some(service), flags.with_registry_auth, false).await?;
-            if let Err(error) = crate::interrupt::shield(last.replace(client, image)).await {
+            let stored = attempts::store_label(client, config, stack, last, image);
+            if let Err(error) = crate::interrupt::shield(stored).await {
                 warnings.push(format!("this image may be tried again after a rollback: {error}"));
             }
             Ok(warnings)
@@ -85,7 +86,7 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
             Err(Failure::new(code, release::describe_failure(&failure)))
         }
         _ => {
-            Box::pin(pulled_tags::move_tag(client, fields.stack().unwrap_or(name), image)).await;
+            Box::pin(pulled_tags::move_tag(client, stack.unwrap_or(name), image)).await;
             Ok(())
         }
     }

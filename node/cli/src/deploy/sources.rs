@@ -6,15 +6,15 @@
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
+use shoal_model::stack_record::ProjectFiles;
 use shoal_wire::containers::{InspectedContainer, Labels};
 
-use super::attempts::LastAttempt;
 use super::compose::{Compose, Selection};
 use super::environment::list_containers;
 use super::original_states::OriginalStates;
 use super::paths::RealPath;
+use super::record;
 use crate::client::Client;
 use crate::escape;
 use crate::exit::{Failure, Outcome};
@@ -25,75 +25,54 @@ pub(super) const WORKING_DIRECTORY_LABEL: &str = "com.docker.compose.project.wor
 const FILES_LABEL: &str = "com.docker.compose.project.config_files";
 const ENV_FILES_LABEL: &str = "com.docker.compose.project.environment_file";
 
-/// How an adopted stack is read. Paths in the directory in which Compose looks for its default files are relative to it.
-#[derive(Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-struct Record {
-    files: Vec<PathBuf>,
-    env_files: Vec<PathBuf>,
-    /// The profiles of the stack's services are enabled.
-    has_profiles: bool,
-    /// The names of the variables whose values came from the shell.
-    variables: Vec<String>,
-    /// Those of them that had another value in an environment file, which may be a placeholder.
-    overridden: Vec<String>,
+async fn read_recorded(client: &Client, stack: &str) -> Result<ProjectFiles, Failure> {
+    Ok(record::read(client, stack).await?.files.unwrap_or_default())
 }
 
-impl Record {
-    async fn read(client: &Client, stack: &str) -> Result<(LastAttempt, Self), Failure> {
-        let config = LastAttempt::read_unique(client, stack, "compose-files").await?;
-        let record = config.value().and_then(|value| serde_json::from_str(&value).ok());
-        Ok((config, record.unwrap_or_default()))
+/// Selects the recorded files, unless the user has named others.
+fn select_recorded(record: &ProjectFiles, compose: &mut Compose<'_>, stack: &str) -> Outcome {
+    let (base, mut selection) = (compose.default_directory(), compose.named_files());
+    let mut taken = Selection::default();
+    for (named, recorded, taken) in [
+        (&mut selection.files, &record.files, &mut taken.files),
+        (&mut selection.env_files, &record.env_files, &mut taken.env_files),
+    ] {
+        if named.is_empty() {
+            named.extend(recorded.iter().map(|path| base.join(path)));
+            taken.clone_from(recorded);
+        }
     }
+    let options = describe(&taken, &base);
+    if options.is_empty() {
+        return Ok(());
+    }
+    // Any deployer can write the record, so it must not make this command read other files than the project's.
+    let is_usable = |path: &PathBuf| {
+        path.components().all(|part| matches!(part, Component::Normal(_)))
+            && base.join(path).is_file()
+    };
+    if !taken.files.iter().chain(&taken.env_files).all(is_usable) {
+        return Err(Failure::failed(format!(
+            "stack {stack} was deployed with `{options}`, and not all of these files are in {}. Name the files with these options, or in COMPOSE_FILE and COMPOSE_ENV_FILES. Nothing was changed",
+            base.display()
+        )));
+    }
+    note(format!("using `{options}`, as stack {stack} was deployed. These options select others"));
+    compose.select(selection)
+}
 
-    /// Selects the recorded files, unless the user has named others.
-    fn select(&self, compose: &mut Compose<'_>, stack: &str) -> Outcome {
-        let (base, mut selection) = (compose.default_directory(), compose.named_files());
-        let mut taken = Selection::default();
-        for (named, recorded, taken) in [
-            (&mut selection.files, &self.files, &mut taken.files),
-            (&mut selection.env_files, &self.env_files, &mut taken.env_files),
-        ] {
-            if named.is_empty() {
-                named.extend(recorded.iter().map(|path| base.join(path)));
-                taken.clone_from(recorded);
-            }
-        }
-        let options = describe(&taken, &base);
-        if options.is_empty() {
-            return Ok(());
-        }
-        // Any deployer can write the record, so it must not make this command read other files than the project's.
-        let is_usable = |path: &PathBuf| {
-            path.components().all(|part| matches!(part, Component::Normal(_)))
-                && base.join(path).is_file()
-        };
-        if !taken.files.iter().chain(&taken.env_files).all(is_usable) {
-            return Err(Failure::failed(format!(
-                "stack {stack} was deployed with `{options}`, and not all of these files are in {}. Name the files with these options, or in COMPOSE_FILE and COMPOSE_ENV_FILES. Nothing was changed",
-                base.display()
-            )));
-        }
-        note(format!(
-            "using `{options}`, as stack {stack} was deployed. These options select others"
-        ));
-        compose.select(selection)
+fn check_variables(record: &ProjectFiles, compose: &Compose<'_>, stack: &str) -> Outcome {
+    let mut missing = record.variables.clone();
+    missing.retain(|name| std::env::var_os(name).is_none());
+    let mut missing = compose.keep_mentioned(missing);
+    missing.retain(|name| record.overridden.contains(name) || compose.read_variable(name).is_err());
+    if missing.is_empty() {
+        return Ok(());
     }
-
-    fn check_variables(&self, compose: &Compose<'_>, stack: &str) -> Outcome {
-        let mut missing = self.variables.clone();
-        missing.retain(|name| std::env::var_os(name).is_none());
-        let mut missing = compose.keep_mentioned(missing);
-        missing
-            .retain(|name| self.overridden.contains(name) || compose.read_variable(name).is_err());
-        if missing.is_empty() {
-            return Ok(());
-        }
-        Err(Failure::failed(format!(
-            "stack {stack} was deployed with variables from the shell that are not set here: {}. Set them in the shell. They are needed there until a deploy finds the same values in the project's files; a variable that the environment file lacks can also be added to that. Nothing was changed",
-            escape::line(&missing.join(", "))
-        )))
-    }
+    Err(Failure::failed(format!(
+        "stack {stack} was deployed with variables from the shell that are not set here: {}. Set them in the shell. They are needed there until a deploy finds the same values in the project's files; a variable that the environment file lacks can also be added to that. Nothing was changed",
+        escape::line(&missing.join(", "))
+    )))
 }
 
 /// The result of the choice.
@@ -120,22 +99,22 @@ impl Sources {
             name = find_project_here(client, compose).await?;
         }
         let Some(name) = name else { return Ok((Self::default(), first?)) };
-        let (mut sources, mut record) = (Self::default(), Record::read(client, &name).await?.1);
-        if !adopts && record == Record::default() {
+        let (mut sources, mut record) = (Self::default(), read_recorded(client, &name).await?);
+        if !adopts && record == ProjectFiles::default() {
             return Ok((sources, first?));
         }
         let stored = client.services_of(&name).await?;
         let containers = if adopts { list_started(client, &name).await? } else { Vec::new() };
         if adopts && stored.is_empty() {
             // It is from an earlier adoption, and the containers may have been created since.
-            record = Record::default();
+            record = ProjectFiles::default();
             if let Some(newest) = containers.first() {
                 sources.difference = follow_labels(compose, &newest.container.config.labels)?;
             }
         }
-        record.select(compose, &name)?;
-        record.check_variables(compose, &name)?;
-        sources.is_recorded = record != Record::default();
+        select_recorded(&record, compose, &name)?;
+        check_variables(&record, compose, &name)?;
+        sources.is_recorded = record != ProjectFiles::default();
         if adopts || record.has_profiles {
             let is_wanted = |key: &str| {
                 let service = shoal_compose::service_name(&name, key);
@@ -151,9 +130,9 @@ impl Sources {
 
 /// Selects the files of an adopted stack, for a command that has no options for them.
 pub(super) async fn recall(client: &Client, compose: &mut Compose<'_>, stack: &str) -> Outcome {
-    let (_, record) = Record::read(client, stack).await?;
-    record.select(compose, stack)?;
-    record.check_variables(compose, stack)
+    let record = read_recorded(client, stack).await?;
+    select_recorded(&record, compose, stack)?;
+    check_variables(&record, compose, stack)
 }
 
 /// The options without which Compose would read another project than `compose` does.
@@ -165,10 +144,10 @@ pub(super) fn describe_files(compose: &Compose<'_>) -> Option<String> {
 /// Records how the project has been read, or removes the record if a plain command reads the same.
 pub(super) async fn remember(client: &Client, compose: &Compose<'_>, stack: &str) -> Outcome {
     let (base, named) = (compose.default_directory(), compose.named_files());
-    let mut record = Record {
+    let mut record = ProjectFiles {
         has_profiles: !named.profiles.is_empty(),
         variables: compose.list_shell_variables(),
-        ..Record::default()
+        ..ProjectFiles::default()
     };
     record.overridden.clone_from(&record.variables);
     record.overridden.retain(|name| compose.read_from_env_files(name).is_some());
@@ -177,14 +156,8 @@ pub(super) async fn remember(client: &Client, compose: &Compose<'_>, stack: &str
         record.env_files = relative_to(&base, &named.env_files);
     }
     crate::interrupt::check()?;
-    let (config, stored) = Record::read(client, stack).await?;
-    if record == stored {
-        Ok(())
-    } else if record == Record::default() {
-        config.remove(client).await
-    } else {
-        config.replace(client, &json!(record).to_string()).await
-    }
+    let files = (record != ProjectFiles::default()).then_some(record);
+    record::update(client, stack, |record| record.files.clone_from(&files)).await
 }
 
 struct Started {
@@ -342,6 +315,8 @@ pub(super) fn cover(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

@@ -40,6 +40,7 @@ mod services;
 mod simulate;
 mod socket;
 mod ssh;
+mod stack_record;
 mod users;
 mod what_if;
 

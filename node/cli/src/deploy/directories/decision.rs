@@ -1,9 +1,9 @@
 //! Decides where the volume of a directory gets its data. This module does no IO.
 
 use shoal_compose::Directory;
+use shoal_model::stack_record::Decided;
 
 use super::content::Content;
-use super::record::Decided;
 
 /// What the user's flags say about a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

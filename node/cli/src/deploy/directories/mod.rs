@@ -1,6 +1,6 @@
 //! Gives the volumes that replace a project's directories their first data.
 //!
-//! A volume that the cluster has is never filled again. A record of the stack has a fingerprint of the files that each directory
+//! A volume that the cluster has is never filled again. The stack's record has a fingerprint of the files that each directory
 //! had when the user last decided on it, so that a later edit stops the deploy instead of being ignored.
 
 mod content;
@@ -8,7 +8,6 @@ mod decision;
 mod links;
 pub(super) mod marker;
 pub(super) mod moves;
-pub(super) mod record;
 pub(super) mod space;
 pub(super) mod unpinning;
 
@@ -17,16 +16,16 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use shoal_compose::data::pinned_host;
 use shoal_compose::{Directory, Stack};
+use shoal_model::stack_record::{Decided, DirectoryVolume, StackRecord};
 
 pub(super) use self::content::is_directory;
 use self::content::{Archive, Content};
 use self::decision::{Action, Choice, Facts};
-use self::record::{Decided, Entry, Record};
 use super::environment::{find_node, list_containers};
 use super::old_project::OldProject;
 use super::paths::RealPath;
 use super::volumes::Survey;
-use super::{Project, refuse};
+use super::{Project, record, refuse};
 use crate::client::Client;
 use crate::client::docker::Service;
 use crate::escape;
@@ -84,16 +83,16 @@ fn list_binds<'p>(project: &'p Project<'_>) -> Vec<&'p Path> {
 
 /// Describes the volumes that still have the data of a directory which the file now mounts in another way, for example through a
 /// pin or as part of its parent. The services would start on outdated data, or on none.
-fn find_bypassed(project: &Project<'_>, record: &Record, volumes: &Survey) -> Vec<String> {
+fn find_bypassed(project: &Project<'_>, record: &StackRecord, volumes: &Survey) -> Vec<String> {
     let (current, binds) = (&project.stack.directories, list_binds(project));
-    let bypassed = record.entries.iter().filter(|(name, entry)| {
+    let bypassed = record.directories.iter().filter(|(name, entry)| {
         let path = project.compose.directory.join(name);
         volumes.is_replicated(&entry.volume)
             && !current.iter().any(|directory| directory.volume == entry.volume)
             && (binds.iter().any(|bind| bind.starts_with(&path))
                 || current.iter().any(|directory| path.starts_with(&directory.path)))
     });
-    let describe = |(name, Entry { volume, .. }): (&String, &Entry)| {
+    let describe = |(name, DirectoryVolume { volume, .. }): (&String, &DirectoryVolume)| {
         format!(
             "the data of {name} is in volume {volume}, which the changed mounts or pins would not use. Undo that change, or first put the data back with `sudo shoal down --to-compose`"
         )
@@ -146,7 +145,7 @@ impl Directories {
         if binds.is_empty() {
             return Ok(Self::default());
         }
-        let record = Record::read(client, &project.stack.name).await?;
+        let record = record::read(client, &project.stack.name).await?;
         let is_on_host = client.is_local() && project.checkout.is_none();
         let (mut steps, mut reasons) = (Vec::new(), find_bypassed(project, &record, volumes));
         for directory in directories {
@@ -173,7 +172,7 @@ impl Directories {
                     volumes.may_have_data(&directory.volume)
                 },
                 recorded: record
-                    .entries
+                    .directories
                     .get(&directory.name)
                     .and_then(|entry| entry.files.as_ref()),
                 choice,
@@ -255,7 +254,7 @@ impl Directories {
         if steps.is_empty() {
             return Ok(());
         }
-        let mut record = Record::read(client, &stack.name).await?;
+        let mut entries = Vec::new();
         for DirectoryStep { directory, content, action } in &steps {
             let files = match (action, content.clone()) {
                 (Action::Fill, Content::Files { fingerprint }) => {
@@ -266,10 +265,11 @@ impl Directories {
                 }
                 _ => None,
             };
-            let entry = Entry { volume: directory.volume.clone(), files };
-            record.entries.insert(directory.name.clone(), entry);
+            let entry = DirectoryVolume { volume: directory.volume.clone(), files };
+            entries.push((directory.name.clone(), entry));
         }
-        record.save(client).await?;
+        record::update(client, &stack.name, |record| record.directories.extend(entries.clone()))
+            .await?;
         for step in steps.iter().filter(|step| step.action == Action::Fill) {
             let Directory { path, name, volume } = &step.directory;
             let source = Archive::start(path.into(), step.content.clone())

@@ -2,20 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-use serde_json::json;
 use shoal_compose::{DIRECTORY_LABEL, IMAGE_VOLUME_LABEL};
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::spec::volumes::VolumeReplication;
+use shoal_model::stack_record::{ImageMount, Ownership, Returning, StackRecord};
 
-use super::returning::Returning;
 use crate::client::docker::{Asset, Document, Network, Service};
-use crate::deploy::{attempts, directories};
 use crate::volumes::found::FoundVolumes;
-
-/// The suffix of the config with a stack's [`Ownership`].
-pub(super) const RECORD: &str = "kept-volumes";
 
 /// What happens to the volumes of a stack.
 pub(super) enum Fate {
@@ -25,90 +19,43 @@ pub(super) enum Fate {
     Returned(Returning),
 }
 
-/// Where a replica has mounted a volume for a `VOLUME` of its image.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct ImageMount {
-    pub(super) service: String,
-    pub(super) slot: u32,
-    pub(super) target: String,
-}
-
-/// The volumes that a stack's services have mounted.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Ownership {
-    pub(super) own: BTreeSet<String>,
-    /// These are never deleted, even if the stack has once created them.
-    external: BTreeSet<String>,
-    /// The external volumes that replace directories of the project, which `docker compose down -v` would keep too.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) directories: BTreeSet<String>,
-    /// The own volumes that Compose would keep anonymous.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) images: BTreeMap<String, ImageMount>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) returning: Option<Returning>,
-}
-
-impl Ownership {
-    /// `record` is what an earlier command has stored, and `external` has the volumes that the Compose file declares so.
-    pub(super) fn new(
-        stack: &str,
-        record: Option<&str>,
-        services: &[Service],
-        external: BTreeSet<String>,
-    ) -> Self {
-        let mut ownership = Self::parse(record);
-        ownership.add(stack, services);
-        ownership.external.extend(external);
-        ownership
-    }
-
-    pub(super) fn parse(record: Option<&str>) -> Self {
-        record.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
-    }
-
-    pub(super) fn list_all(&self) -> BTreeSet<String> {
-        let of_file = self.returning.iter().flat_map(|returning| &returning.volumes);
-        self.own.iter().chain(&self.external).chain(of_file).cloned().collect()
-    }
-
-    fn add(&mut self, stack: &str, services: &[Service]) {
-        let (mut own, mut external) = (BTreeSet::new(), BTreeSet::new());
-        for service in services {
-            let spec = service.fields();
-            let names = VolumeReplication::new(&spec, Vec::new(), 0);
-            let replicas = service.counts.desired_tasks;
-            for mount in spec
-                .container()
-                .mounts
-                .iter()
-                .filter(|mount| mount.kind == "volume" && !mount.source.is_empty())
-            {
-                let is_own =
-                    mount.volume_options.labels.get(STACK_LABEL).is_some_and(|its| its == stack);
-                if mount.volume_options.labels.contains_key(DIRECTORY_LABEL) {
-                    self.directories.insert(mount.source.clone());
+/// Adds the volumes that the services mount to those that an earlier command has stored.
+pub(super) fn add_mounts(ownership: &mut Ownership, stack: &str, services: &[Service]) {
+    let (mut own, mut external) = (BTreeSet::new(), BTreeSet::new());
+    for service in services {
+        let spec = service.fields();
+        let names = VolumeReplication::new(&spec, Vec::new(), 0);
+        let replicas = service.counts.desired_tasks;
+        for mount in spec
+            .container()
+            .mounts
+            .iter()
+            .filter(|mount| mount.kind == "volume" && !mount.source.is_empty())
+        {
+            let is_own =
+                mount.volume_options.labels.get(STACK_LABEL).is_some_and(|its| its == stack);
+            if mount.volume_options.labels.contains_key(DIRECTORY_LABEL) {
+                ownership.directories.insert(mount.source.clone());
+            }
+            let slots = 1..=u32::try_from(replicas).unwrap_or(0).max(1);
+            for slot in slots {
+                let Ok(name) = names.expand(&mount.source, slot) else { continue };
+                if mount.volume_options.labels.contains_key(IMAGE_VOLUME_LABEL) {
+                    let (service, target) = (spec.name.clone(), mount.target.clone());
+                    ownership.images.insert(name.clone(), ImageMount { service, slot, target });
                 }
-                let slots = 1..=u32::try_from(replicas).unwrap_or(0).max(1);
-                for slot in slots {
-                    let Ok(name) = names.expand(&mount.source, slot) else { continue };
-                    if mount.volume_options.labels.contains_key(IMAGE_VOLUME_LABEL) {
-                        let (service, target) = (spec.name.clone(), mount.target.clone());
-                        self.images.insert(name.clone(), ImageMount { service, slot, target });
-                    }
-                    if is_own {
-                        own.insert(name)
-                    } else {
-                        external.insert(name)
-                    };
-                }
+                if is_own {
+                    own.insert(name)
+                } else {
+                    external.insert(name)
+                };
             }
         }
-        self.external.retain(|name| !own.contains(name));
-        self.external.extend(external);
-        self.own.extend(own);
-        self.own.retain(|name| !self.external.contains(name));
     }
+    ownership.external.retain(|name| !own.contains(name));
+    ownership.external.extend(external);
+    ownership.own.extend(own);
+    ownership.own.retain(|name| !ownership.external.contains(name));
 }
 
 /// The objects of a stack, and the others that may need its volumes.
@@ -119,8 +66,8 @@ pub(super) struct Inventory {
     pub(super) others: Vec<Service>,
     pub(super) networks: Vec<Document<Network>>,
     pub(super) assets: Vec<(AssetKind, Asset)>,
-    /// Includes the records of the other stacks that were removed without their volumes.
-    pub(super) all_configs: Vec<Asset>,
+    /// By stack. Includes the other stacks that were removed without their volumes.
+    pub(super) recorded: BTreeMap<String, Ownership>,
     pub(super) volumes: FoundVolumes,
     pub(super) ownership: Ownership,
 }
@@ -143,7 +90,7 @@ impl Plan {
             others,
             mut networks,
             assets,
-            all_configs,
+            recorded,
             mut volumes,
             mut ownership,
         } = inventory;
@@ -155,7 +102,7 @@ impl Plan {
             );
         }
         volumes.mark_users(&others);
-        for (other, kept) in all_configs.iter().filter_map(parse_record) {
+        for (other, kept) in recorded {
             if other != stack {
                 volumes.protect(&(&kept.own | &kept.external), &format!("stack {other} keeps it"));
             }
@@ -173,9 +120,9 @@ impl Plan {
         self.services.is_empty() && self.networks.is_empty() && !(has_rest && self.removes_assets())
     }
 
-    /// The value of the [`RECORD`] to store before the services are removed, if there are any volumes.
-    pub(super) fn record(&self) -> Option<String> {
-        (self.ownership != Ownership::default()).then(|| json!(self.ownership).to_string())
+    /// What to store before the services are removed, if there are any volumes.
+    pub(super) fn ownership_to_store(&self) -> Option<&Ownership> {
+        (self.ownership != Ownership::default()).then_some(&self.ownership)
     }
 
     /// Secrets and configs stay for as long as volumes do, because one may be their key.
@@ -183,14 +130,20 @@ impl Plan {
         self.deletes_volumes || self.volumes.is_empty()
     }
 
-    /// Whether the config `name` is a record that outlasts the other configs. An external volume may still have the stack's
-    /// label, and only the record protects it from a repeated command.
-    pub(super) fn keeps_record(&self, name: &str) -> bool {
+    /// The parts of the stack's record that outlast its other configs. An external volume may still have the stack's label, and
+    /// only the record protects it from a repeated command.
+    pub(super) fn reduce(&self, record: &StackRecord) -> StackRecord {
         let has_any = |names: &BTreeSet<String>| {
             self.volumes.list.iter().any(|volume| names.contains(&volume.name))
         };
-        name.ends_with(RECORD) && has_any(&self.ownership.external)
-            || name.ends_with(directories::record::SUFFIX) && has_any(&self.ownership.directories)
+        let mut rest = StackRecord::default();
+        if has_any(&self.ownership.external) {
+            rest.volumes.clone_from(&record.volumes);
+        }
+        if has_any(&self.ownership.directories) {
+            rest.directories.clone_from(&record.directories);
+        }
+        rest
     }
 
     /// Returns a line for each service, network and secret.
@@ -206,19 +159,9 @@ impl Plan {
     }
 }
 
-/// Returns the stack and the content of a config that is a [`RECORD`].
-fn parse_record(config: &Asset) -> Option<(String, Ownership)> {
-    if !config.name().ends_with(RECORD) {
-        return None;
-    }
-    let labels = config.fields().labels;
-    let ownership = serde_json::from_str(labels.get(attempts::LABEL)?).ok()?;
-    Some((labels.get(STACK_LABEL)?.clone(), ownership))
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
+    use serde_json::{Value, json};
     use shoal_wire::v1::{HostLeftovers, Leftovers};
 
     use super::*;
@@ -237,13 +180,14 @@ mod tests {
             )
         };
         let mut ownership = Ownership::default();
-        ownership.add(
+        add_mounts(
+            &mut ownership,
             "shop",
             &[service(&[("a", true), ("b", false), ("c{{.Task.Slot}}", true), ("", true)])],
         );
         assert_eq!(json!(ownership), json!({"own": ["a", "c1", "c2"], "external": ["b"]}));
-        ownership.add("shop", &[service(&[("a", false), ("b", true)])]);
-        ownership.add("shop", &[]);
+        add_mounts(&mut ownership, "shop", &[service(&[("a", false), ("b", true)])]);
+        add_mounts(&mut ownership, "shop", &[]);
         assert_eq!(json!(ownership), json!({"own": ["b", "c1", "c2"], "external": ["a"]}));
     }
 
@@ -261,7 +205,7 @@ mod tests {
             others: Vec::new(),
             networks: Vec::new(),
             assets: vec![(AssetKind::Secret, named("key", json!({})))],
-            all_configs: Vec::new(),
+            recorded: BTreeMap::new(),
             volumes: FoundVolumes::new("shop", &BTreeSet::new(), &hosts, &[], Vec::new()),
             ownership: Ownership::default(),
         }
@@ -287,11 +231,10 @@ mod tests {
         inventory.others = vec![parse(
             &json!({"Spec": {"Name": "web", "TaskTemplate": {"ContainerSpec": container}}}),
         )];
-        let record = |stack: &str, volume: &str| {
-            let value = json!({"own": [volume], "external": []}).to_string();
-            named(&format!("{stack}_{RECORD}"), json!({STACK_LABEL: stack, attempts::LABEL: value}))
-        };
-        inventory.all_configs = vec![record("blog", "kept"), record("shop", "own")];
+        let owning =
+            |volume: &str| Ownership { own: [volume.to_owned()].into(), ..Ownership::default() };
+        inventory.recorded =
+            [("blog".into(), owning("kept")), ("shop".into(), owning("own"))].into();
         let plan = Plan::new("shop", inventory, &Fate::Deleted);
         assert_eq!(
             plan.volumes.describe(true),
@@ -302,15 +245,18 @@ mod tests {
                 "keep volume used (on h1): service web uses it",
             ]
         );
-        assert!(plan.keeps_record("shop_kept-volumes") && !plan.keeps_record("shop_settings"));
+        let kept = StackRecord { volumes: Some(plan.ownership.clone()), ..StackRecord::default() };
+        assert_eq!(
+            plan.reduce(&StackRecord { origins: vec!["pc:/shop".into()], ..kept.clone() }),
+            kept
+        );
     }
 
     #[test]
     fn the_record_lists_the_volumes_that_only_have_the_label_of_the_stack() {
-        assert_eq!(Plan::new("shop", inventory(&[]), &Fate::Kept).record(), None);
-        let record = Plan::new("shop", inventory(&["data"]), &Fate::Kept).record();
-        let ownership = Ownership::new("shop", record.as_deref(), &[], BTreeSet::new());
-        assert_eq!(json!(ownership), json!({"own": ["data"], "external": []}));
+        assert_eq!(Plan::new("shop", inventory(&[]), &Fate::Kept).ownership_to_store(), None);
+        let plan = Plan::new("shop", inventory(&["data"]), &Fate::Kept);
+        assert_eq!(json!(plan.ownership_to_store()), json!({"own": ["data"], "external": []}));
     }
 
     #[test]

@@ -5,20 +5,20 @@ use std::path::Path;
 
 use membership::feature::Feature;
 use shoal_compose::Directory;
+use shoal_model::stack_record::{DirectoryVolume, Returning};
 use shoal_wire::containers::{ListedContainer, Storage};
 use shoal_wire::v1::{HostVolumeUsage, Member, Volume};
 
 use super::Destination;
 use super::plan::{Facts, Place, Return, list_directories, list_volumes};
 use crate::client::docker::Service;
-use crate::deploy::directories::{marker, record};
-use crate::deploy::down::plan::{Fate, Ownership, Plan};
-use crate::deploy::down::returning::Returning;
-use crate::deploy::down::{make_plan, read_record};
+use crate::deploy::directories::marker;
+use crate::deploy::down::plan::{Fate, Plan};
+use crate::deploy::down::{make_plan, returning};
 use crate::deploy::environment::list_containers;
 use crate::deploy::original_states::OriginalStates;
 use crate::deploy::paths::RealPath;
-use crate::deploy::{history, refuse};
+use crate::deploy::{history, record, refuse};
 use crate::exit::{Failure, Outcome};
 use crate::other_copies::Reports;
 use crate::volumes::removal::read_usage;
@@ -138,7 +138,8 @@ impl Destination<'_> {
     /// Includes the directories of the services that have been pruned from the file.
     async fn list_directories(&self) -> Result<Vec<Directory>, Failure> {
         let mut directories = list_directories(&self.model, &self.directory());
-        for (name, volume) in record::list_volumes(self.client, self.stack).await? {
+        let record = record::read(self.client, self.stack).await?;
+        for (name, DirectoryVolume { volume, .. }) in record.directories {
             let path = self.compose.directory.join(name.strip_prefix("./").unwrap_or(&name));
             let is_known =
                 |known: &Directory| known.volume == volume || Path::new(&known.path) == path;
@@ -163,11 +164,11 @@ impl Destination<'_> {
 
     /// Continues the note of an earlier run.
     async fn read_returning(&self) -> Result<Returning, Failure> {
-        let record = read_record(self.client, self.stack).await?;
+        let record = record::read(self.client, self.stack).await?;
         let (host, directory) = (self.here.name.clone(), self.directory());
-        match Ownership::parse(record.value().as_deref()).returning {
+        match record.returning().cloned() {
             Some(earlier) if earlier.host == host && earlier.directory == directory => Ok(earlier),
-            Some(other) => Err(other.refuse(self.stack, record.name())),
+            Some(other) => Err(returning::refuse(self.client, self.stack, &other).await),
             None => Ok(Returning { host, directory, ..Returning::default() }),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The data of all volumes is first gathered in [`holding`] places, then the cluster's volumes are deleted, and then the data is
 //! put in place. For as long as the cluster has a volume, that is the source, so a repeated command never uses an outdated copy.
-//! The stack's records are removed last, because they list the volumes.
+//! The stack's record is removed last, because it lists the volumes.
 
 mod checks;
 mod copies;
@@ -20,21 +20,21 @@ use serde_json::{Value, json};
 use shoal_compose::data::written_mounts;
 use shoal_compose::service_name;
 use shoal_model::spec::files::AssetKind;
+use shoal_model::stack_record::{ImageMount, Returning};
 use shoal_wire::containers::{ListedContainer, RETURNING_SUFFIX};
 use shoal_wire::v1::Member;
 
 use self::checks::{Stage, has_work};
 use self::holding::Holding;
 use self::plan::{Place, Return};
-use super::plan::{ImageMount, Plan, RECORD};
-use super::returning::{self, Returning};
-use super::{POLL_INTERVAL, RemovalFlags};
+use super::plan::Plan;
+use super::{POLL_INTERVAL, RemovalFlags, returning};
 use crate::client::{Client, url_encode};
 use crate::deploy::compose::{self, Compose};
 use crate::deploy::directories::marker;
 use crate::deploy::environment::{create_volume, find_mountpoint, find_node, list_containers};
 use crate::deploy::original_states::OriginalStates;
-use crate::deploy::{ProjectFlags, Target, adopt, history, release, sources};
+use crate::deploy::{ProjectFlags, Target, adopt, history, record, release, sources};
 use crate::exit::{Code, Failure, Outcome};
 use crate::lease::confirm_blocking;
 use crate::operation::{self, Ending, Operation, Tracker};
@@ -76,7 +76,7 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
     let operation = describe_operation(stack, &destination.here.name);
     if plan.services.is_empty()
         && returns.is_empty()
-        && super::read_record(client, stack).await?.value().is_none()
+        && record::read(client, stack).await?.volumes.is_none()
     {
         // An earlier run may have been interrupted after its last change.
         Tracker::begin(client, operation).await?.end(Ending::Finished).await;
@@ -246,7 +246,8 @@ impl Destination<'_> {
         let _ = operation::dismiss(client, &adopt::operation_name(stack)).await;
         let mut configs = super::list_assets(client, stack).await?;
         configs.retain(|(kind, _)| *kind == AssetKind::Config);
-        configs.sort_by_key(|(_, config)| config.name().ends_with(RECORD));
+        let last = record::locate_volumes(client, stack).await?;
+        configs.sort_by_key(|(_, config)| config.name() == last);
         for (kind, config) in configs {
             super::remove_unless_used(client, kind.name(), &config.id, config.name()).await?;
         }

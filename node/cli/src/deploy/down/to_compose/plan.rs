@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use shoal_compose::data::{is_replicated, pinned_host, written_mounts};
 use shoal_compose::{Directory, service_name};
 use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::stack_record::{ImageMount, Ownership};
 use shoal_wire::v1::{HostVolumeUsage, LocalVolume, Member, Volume};
 
-use crate::deploy::down::plan::{ImageMount, Ownership};
 use crate::json::{items, text};
 
 /// Where Compose expects the data of a volume.
@@ -262,9 +262,10 @@ mod tests {
         let facts = Facts {
             model: &model,
             here: &parse(&json!({"name": "h1"})),
-            ownership: &Ownership::parse(Some(
-                r#"{"own": [], "external": [], "directories": ["gone"]}"#,
-            )),
+            ownership: &Ownership {
+                directories: ["gone".to_owned()].into(),
+                ..Ownership::default()
+            },
             directories: &list_directories(&model, "/shop"),
             moved: &[],
             has_moved: false,
