@@ -98,12 +98,6 @@ impl Clock {
         self.last = if physical > self.last { physical } else { self.last.next() };
         self.last.index()
     }
-    /// Deprecated alias of [`Self::next_epoch`].
-    #[deprecated(note = "renamed to `next_epoch`")]
-    pub fn rise(&mut self, wall: Wall) -> u64 {
-        self.next_epoch(wall)
-    }
-
     /// Advances the clock past a remote stamp.
     ///
     /// # Errors

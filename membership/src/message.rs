@@ -171,10 +171,6 @@ impl Message {
     }
 }
 
-/// Deprecated alias of [`VolumeLeaseRequest`].
-#[deprecated(note = "renamed to `VolumeLeaseRequest`")]
-pub type Wish = VolumeLeaseRequest;
-
 /// Counters of the HTTP requests that were sent to one version of a service. A retry counts as a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempts {

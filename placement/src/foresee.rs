@@ -33,10 +33,6 @@ pub struct ServiceLayout {
     /// True for jobs: a replica that must leave its host stops there first, even if no other host can take it.
     pub breaks_first: bool,
 }
-/// Deprecated alias of [`ServiceLayout`].
-#[deprecated(note = "renamed to `ServiceLayout`")]
-pub type Work = ServiceLayout;
-
 /// The desired replicas of a service and their current holders.
 #[derive(Clone, Debug)]
 pub enum ReplicaClaims {
@@ -46,10 +42,6 @@ pub enum ReplicaClaims {
     /// A global service: one replica on each suitable host, restricted to `only` if set. `on` lists the current hosts.
     EachHost { on: BTreeSet<NodeId>, only: Option<BTreeSet<NodeId>> },
 }
-/// Deprecated alias of [`ReplicaClaims`].
-#[deprecated(note = "renamed to `ReplicaClaims`")]
-pub type Seats = ReplicaClaims;
-
 /// The predicted changes to one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlannedChanges {
@@ -68,10 +60,6 @@ pub struct PlannedChanges {
     pub starts_on: BTreeSet<NodeId>,
     pub ends_on: BTreeMap<NodeId, Refusal>,
 }
-/// Deprecated alias of [`PlannedChanges`].
-#[deprecated(note = "renamed to `PlannedChanges`")]
-pub type Outlook = PlannedChanges;
-
 /// One rebalancing move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RebalanceMove {
@@ -80,10 +68,6 @@ pub struct RebalanceMove {
     pub from: NodeId,
     pub to: NodeId,
 }
-/// Deprecated alias of [`RebalanceMove`].
-#[deprecated(note = "renamed to `RebalanceMove`")]
-pub type Evening = RebalanceMove;
-
 /// Predicts the immediate moves.
 ///
 /// The loads in `cluster` must include every claim of every service. On return, the loads and claims reflect the state
@@ -122,15 +106,6 @@ pub fn plan_what_if_in_order<K: Ord>(
     }
     forecasts
 }
-/// Deprecated alias of [`plan_what_if`].
-#[deprecated(note = "renamed to `plan_what_if`")]
-pub fn foresee(
-    cluster: &mut Cluster,
-    services: &mut BTreeMap<ServiceId, ServiceLayout>,
-) -> BTreeMap<ServiceId, PlannedChanges> {
-    plan_what_if(cluster, services)
-}
-
 /// Plans every service once.
 fn plan_round(
     cluster: &mut Cluster,
@@ -322,16 +297,6 @@ pub fn plan_rebalance(
         }
     }
 }
-/// Deprecated alias of [`plan_rebalance`].
-#[deprecated(note = "renamed to `plan_rebalance`")]
-pub fn even_out(
-    cluster: &mut Cluster,
-    services: &mut BTreeMap<ServiceId, ServiceLayout>,
-    max_moves: usize,
-) -> Vec<RebalanceMove> {
-    plan_rebalance(cluster, services, max_moves)
-}
-
 /// Returns the holders if every desired slot has exactly one ready claim.
 fn stable_holders(
     wanted: &BTreeSet<u32>,

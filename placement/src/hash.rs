@@ -55,12 +55,6 @@ pub fn coordinator_for(service: ServiceId, nodes: impl Iterator<Item = NodeId>) 
     let seed = seed(service, Purpose::Coordinator, 0);
     nodes.max_by_key(|node| (draw(seed, node_key(*node)), *node))
 }
-/// Deprecated alias of [`coordinator_for`].
-#[deprecated(note = "renamed to `coordinator_for`")]
-pub fn steward(service: ServiceId, nodes: impl Iterator<Item = NodeId>) -> Option<NodeId> {
-    coordinator_for(service, nodes)
-}
-
 /// A domain separator that makes the hashes for slots, groups and coordinators independent.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose {

@@ -62,11 +62,6 @@ pub use refusal::{Refusal, RefusalKind};
 pub use request::{HostPort, MaxPerNode, Platform, Preference, Protocol, Request};
 pub use roster::Roster;
 pub use together::{Part, plan_together};
-#[allow(deprecated, reason = "released names remain available")]
-pub use {
-    foresee::{Evening, Outlook, Seats, Work, even_out, foresee},
-    hash::steward,
-};
 
 #[cfg(test)]
 mod tests;

@@ -203,12 +203,6 @@ impl ReportAggregator {
         let known_incarnation = |id| self.members.get(id).copied().unwrap_or_default();
         edges.filter(move |(id, edge)| edge.incarnation < known_incarnation(id)).map(|(id, _)| *id)
     }
-    /// Deprecated alias of [`Self::stale_accusations`].
-    #[deprecated(note = "renamed to `stale_accusations`")]
-    pub fn accused_in_an_earlier_life(&self, accuser: NodeId) -> impl Iterator<Item = NodeId> {
-        self.stale_accusations(accuser)
-    }
-
     /// Returns the verdict on every member as of the last [`Self::judge`]. The local node is always up.
     pub fn verdicts(&self) -> &BTreeMap<NodeId, Verdict> {
         &self.verdicts
@@ -229,12 +223,6 @@ impl ReportAggregator {
         let is_deferred = self.is_stale && !self.is_urgent && is_batching;
         is_deferred.then(|| self.last_evaluated + self.batch_interval)
     }
-    /// Deprecated alias of [`Self::next_evaluation`].
-    #[deprecated(note = "renamed to `next_evaluation`")]
-    pub fn next_look(&self) -> Option<Instant> {
-        self.next_evaluation()
-    }
-
     /// Returns the next time at which a grace period expires and may change a verdict.
     pub fn next_wake(&self) -> Option<Instant> {
         let in_grace = self.gone_since.iter();

@@ -45,10 +45,6 @@ pub use timing::Timing;
 use crate::id::{Incarnation, NodeId};
 use crate::time::{Instant, Millis};
 
-/// Deprecated alias of [`ReportAggregator`].
-#[deprecated(note = "renamed to `ReportAggregator`")]
-pub type Jury = ReportAggregator;
-
 /// A message for the driver to send once. Later probes compensate for losses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeAction {
@@ -327,12 +323,6 @@ impl Detector {
     pub fn needs_tick(&self) -> bool {
         self.needs_tick
     }
-    /// Deprecated alias of [`Self::needs_tick`].
-    #[deprecated(note = "renamed to `needs_tick`")]
-    pub fn is_stirred(&self) -> bool {
-        self.needs_tick()
-    }
-
     /// Returns whether probes are in flight. [`Self::next_wake`] moves later when the last response arrives.
     pub fn is_probing(&self) -> bool {
         self.probes.any_in_flight()
@@ -398,17 +388,6 @@ impl Detector {
             self.update(aggregator, now);
         }
     }
-    /// Deprecated alias of [`Self::simulate_round`].
-    #[deprecated(note = "renamed to `simulate_round`")]
-    pub fn round_of(
-        &mut self,
-        aggregator: &mut ReportAggregator,
-        now: Instant,
-        fails: impl FnMut(NodeId) -> bool,
-    ) {
-        self.simulate_round(aggregator, now, fails);
-    }
-
     /// Returns when [`Self::tick`] should be called next.
     pub fn next_wake(&self) -> Instant {
         match self.due_at() {
@@ -463,12 +442,6 @@ impl Detector {
         // The first condition covers a node that has resumed from a freeze but has not ticked yet.
         self.overdue(now) >= self.timing.freeze || self.suspicion.is_active(now, &self.timing)
     }
-    /// Deprecated alias of [`Self::is_failover_suspended`].
-    #[deprecated(note = "renamed to `is_failover_suspended`")]
-    pub fn holds_back(&self, now: Instant) -> bool {
-        self.is_failover_suspended(now)
-    }
-
     /// Returns true if this node had been declared down as of the last tick. The caller must raise the incarnation,
     /// announce it and pass it to [`ReportAggregator::set_members`], which clears the flag. Refutation is suppressed
     /// while most probes fail, and backs off when it is needed repeatedly.

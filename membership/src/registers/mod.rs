@@ -150,12 +150,6 @@ impl Registers {
             || conflict::detect(&current.record, record, record.digest())
                 .is_some_and(|conflict| self.entries.contains_key(&conflict.key))
     }
-    /// Deprecated alias of [`Self::can_confirm`].
-    #[deprecated(note = "renamed to `can_confirm`")]
-    pub fn answer_for(&self, record: &Record) -> bool {
-        self.can_confirm(record)
-    }
-
     /// Returns the changes that merging these records in order would make: the new winners, and the conflicts for
     /// losing edits. Persisting the result in one write loses nothing, because every concurrent edit that it overwrites
     /// is kept as a conflict in the same write.

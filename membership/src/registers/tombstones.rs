@@ -54,12 +54,6 @@ impl Registers {
     pub fn expired_tombstones(&self) -> usize {
         self.expired.len()
     }
-    /// Deprecated alias of [`Self::expired_tombstones`].
-    #[deprecated(note = "renamed to `expired_tombstones`")]
-    pub fn waiting_to_be_forgotten(&self) -> usize {
-        self.expired_tombstones()
-    }
-
     /// Drops the tombstones that are older than [`TOMBSTONE_AGE`] and that every member is known to have. Returns them
     /// for the caller to delete from disk.
     ///

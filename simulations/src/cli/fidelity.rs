@@ -14,15 +14,13 @@ pub struct FidelityFlags {
     #[arg(long, default_value_t = 1)]
     pub(super) seed: u64,
     /// Output format.
-    #[arg(id = "format", long = "format", value_name = "FORMAT", value_parser = ["table", "json"])]
-    _format: Option<String>,
-    #[arg(long, hide = true, default_value_if("format", "json", "true"))]
-    json: bool,
+    #[arg(long, value_parser = ["table", "json"])]
+    format: Option<String>,
 }
 
 pub(super) fn run(flags: &FidelityFlags) -> CommandStatus {
     let comparison = compare(flags.hosts.into(), flags.seed);
-    if flags.json {
+    if flags.format.as_deref() == Some("json") {
         match serde_json::to_string_pretty(&comparison) {
             Ok(text) => outln!("{text}"),
             Err(error) => {

@@ -37,7 +37,7 @@ pub struct FleetFlags {
     #[arg(long, default_value_t = 1)]
     pub(super) seed: u64,
     /// Print progress to stderr.
-    #[arg(id = "verbose", long = "verbose", alias = "tell")]
+    #[arg(long)]
     verbose: bool,
     /// Instead, measure propagation delays in the regular simulation with this many hosts.
     #[arg(long)]
@@ -101,7 +101,7 @@ pub(super) fn simulate(
         gossip_mode: GossipMode::Cohorts,
         replay: &format!("{} {command_line} --seed {}", program.replay_prefix(), spec.seed),
     });
-    if !output.json {
+    if !output.is_json() {
         print(spec, &report, elapsed);
     }
     output.print(&summary);

@@ -130,7 +130,6 @@ pub enum Simulate {
     /// Check that the gossip model agrees with real chitchat.
     Fidelity(fidelity::FidelityFlags),
     /// Test the failure detector for false positives over hours of probing on lossy links.
-    #[command(alias = "vigil")]
     ProbeSoak(probe_soak::ProbeSoakFlags),
     /// Crash a fraction of a very large cluster, simulated with real nodes that share their cluster state.
     Fleet(fleet::FleetFlags),

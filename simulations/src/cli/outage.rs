@@ -36,7 +36,7 @@ pub struct RunFlags {
     #[arg(long, default_value = "30%", value_parser = parse_percent)]
     kill: u32,
     /// Restart the crashed hosts after this many seconds; by default they stay down.
-    #[arg(long = "restart-after", alias = "back", value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS")]
     restart_after: Option<u64>,
     /// Random seed.
     #[arg(long, default_value_t = 1)]
@@ -53,7 +53,7 @@ pub struct RunFlags {
     #[arg(long, conflicts_with = "watch")]
     twice: bool,
     /// Log every step to stderr.
-    #[arg(id = "verbose", long = "verbose", alias = "tell")]
+    #[arg(long)]
     verbose: bool,
 }
 
@@ -74,7 +74,8 @@ pub(super) fn run(flags: &RunFlags, program: Program) -> CommandStatus {
         gossip,
         verbose: flags.verbose,
     };
-    let back = flags.restart_after.map(|secs| format!(" --back {secs}")).unwrap_or_default();
+    let back =
+        flags.restart_after.map(|secs| format!(" --restart-after {secs}")).unwrap_or_default();
     let gossip = if spec.gossip == Fidelity::Real { " --gossip real" } else { "" };
     let command_line = format!(
         "run --hosts {} --replicas {} --kill {}%{back}{gossip}",
@@ -103,7 +104,7 @@ pub(super) fn run(flags: &RunFlags, program: Program) -> CommandStatus {
         gossip_mode: GossipMode::from_fidelity(spec.gossip),
         replay: &format!("{} {command_line} --seed {}", program.replay_prefix(), spec.seed),
     });
-    if !flags.output.json {
+    if !flags.output.is_json() {
         print(&spec, &report);
     }
     flags.output.print(&summary);

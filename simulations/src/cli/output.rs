@@ -13,10 +13,8 @@ use crate::workloads::scenario::amount;
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct OutputFlags {
     /// Output format.
-    #[arg(id = "format", long = "format", value_name = "FORMAT", value_parser = ["table", "json"])]
-    _format: Option<String>,
-    #[arg(long, hide = true, default_value_if("format", "json", "true"))]
-    pub(super) json: bool,
+    #[arg(long, value_parser = ["table", "json"])]
+    format: Option<String>,
     /// Write a self-contained HTML report to this file.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
@@ -24,7 +22,7 @@ pub(super) struct OutputFlags {
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
     /// Compare the metrics with this baseline; exit with 1 on a regression.
-    #[arg(long = "baseline", alias = "against", value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
     /// Tolerated regression relative to the baseline.
     #[arg(long, default_value = "10%", value_parser = amount::share)]
@@ -32,6 +30,10 @@ pub(super) struct OutputFlags {
 }
 
 impl OutputFlags {
+    pub(super) fn is_json(&self) -> bool {
+        self.format.as_deref() == Some("json")
+    }
+
     /// Returns the first given flag that applies only to a single run.
     pub(super) fn single_run_flag(&self) -> Option<&'static str> {
         let given = [
@@ -65,7 +67,7 @@ impl OutputFlags {
 
     /// Prints the metrics in the requested format.
     pub(super) fn print(&self, summary: &RunSummary) {
-        if self.json {
+        if self.is_json() {
             outln!("{}", as_json(summary));
         } else {
             outln!("{}", table(summary));

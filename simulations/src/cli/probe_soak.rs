@@ -18,10 +18,10 @@ pub struct ProbeSoakFlags {
     #[arg(long, default_value = "5%", value_parser = parse_percent)]
     loss: u32,
     /// Percentage of hosts with degraded links.
-    #[arg(long = "degraded-hosts", alias = "bad", default_value = "1%", value_parser = parse_percent)]
+    #[arg(long = "degraded-hosts", default_value = "1%", value_parser = parse_percent)]
     degraded_hosts: u32,
     /// Message loss rate to and from hosts with degraded links.
-    #[arg(long = "degraded-loss", alias = "bad-loss", default_value = "20%")]
+    #[arg(long = "degraded-loss", default_value = "20%")]
     #[arg(value_parser = parse_percent)]
     degraded_loss: u32,
     /// Random seed.

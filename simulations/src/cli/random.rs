@@ -44,7 +44,7 @@ pub(super) fn run(flags: &RandomFlags, program: Program) -> CommandStatus {
             return status;
         }
     }
-    if !flags.play.output.json && flags.count > 1 {
+    if !flags.play.output.is_json() && flags.count > 1 {
         outln!("{totals}");
         outln!("{}", totals.speed(started.elapsed()));
     }
@@ -73,11 +73,11 @@ fn run_seed(
     };
     totals.add(&finished.outcome);
     // With several runs, print only the totals at the end; with a single run, print all metrics.
-    if flags.count == 1 || flags.play.output.json {
+    if flags.count == 1 || flags.play.output.is_json() {
         flags.play.output.print(&finished.summary);
     }
     // A run's last line must be its seed, trace and violation count.
-    if flags.count == 1 && !flags.play.output.json {
+    if flags.count == 1 && !flags.play.output.is_json() {
         outln!("{totals}");
     }
     print_violations(&finished.outcome, program, "random");

@@ -24,7 +24,7 @@ pub(super) struct PlayFlags {
     #[arg(long)]
     pub(super) twice: bool,
     /// Log every step to stderr.
-    #[arg(id = "verbose", long = "verbose", alias = "tell")]
+    #[arg(long)]
     pub(super) verbose: bool,
 }
 

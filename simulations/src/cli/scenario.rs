@@ -96,7 +96,7 @@ pub(super) fn run(
         gossip_mode: GossipMode::from_fidelity(scenario.gossip),
         replay: &replay,
     });
-    if !flags.play.output.json {
+    if !flags.play.output.is_json() {
         outln!("{}: {}", scenario.name, scenario.title);
     }
     flags.play.output.print(&result.sheet);

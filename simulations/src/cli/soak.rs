@@ -44,7 +44,7 @@ pub struct SoakFlags {
     #[arg(long, default_value_t = 300)]
     shrink: u32,
     /// Directory for failures: one schedule file each, plus a line in findings.txt.
-    #[arg(long = "output-dir", alias = "folder", value_name = "DIR", default_value = "findings")]
+    #[arg(long = "output-dir", value_name = "DIR", default_value = "findings")]
     output_dir: PathBuf,
     /// Fail if a check judged too few cases. Needs at least 160 seeds.
     #[arg(long)]

@@ -9,7 +9,7 @@ use crate::run::snapshot::Watcher;
 #[derive(Args, Clone, Debug)]
 pub(super) struct WatchFlags {
     /// Show the run live in the terminal.
-    #[arg(long, conflicts_with_all = ["verbose", "json", "format"])]
+    #[arg(long, conflicts_with_all = ["verbose", "format"])]
     watch: bool,
     /// Simulated seconds per real second, with --watch.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]

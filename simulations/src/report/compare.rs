@@ -49,7 +49,7 @@ pub fn parse_baseline(text: &str) -> Result<RunSummary, String> {
     // A run's output may end with the trace line.
     let end = text.rfind('}').map_or(text.len(), |at| at + 1);
     let value: serde_json::Value = serde_json::from_str(&text[..end]).map_err(|error| {
-        format!("is not valid JSON ({error}): create a baseline with --save or --json")
+        format!("is not valid JSON ({error}): create a baseline with --save or --format json")
     })?;
     let version = value["version"].as_u64();
     if version != Some(u64::from(SUMMARY_VERSION)) {

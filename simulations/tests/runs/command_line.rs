@@ -10,10 +10,6 @@ fn try_parse(line: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(std::iter::once("shoal-simulate").chain(line.split_whitespace()))
 }
 
-fn parse(line: &str) -> String {
-    format!("{:?}", try_parse(line).expect(line).command)
-}
-
 fn simulator() -> Command {
     Command::new(env!("CARGO_BIN_EXE_shoal-simulate"))
 }
@@ -51,24 +47,11 @@ fn only_valid_command_lines_are_accepted() {
 
 /// The manual refers to `--help`.
 #[test]
-fn every_visible_argument_has_a_description() {
+fn every_argument_has_a_description() {
     for command in Cli::command().get_subcommands() {
-        for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
+        for arg in command.get_arguments() {
             assert!(arg.get_help().is_some(), "{} {}", command.get_name(), arg.get_id());
         }
-    }
-}
-
-#[test]
-fn released_flag_names_remain_aliases() {
-    for (old, new) in [
-        ("random --seed 1 --tell", "random --seed 1 --verbose"),
-        ("run --tell --back 5", "run --verbose --restart-after 5"),
-        ("vigil", "probe-soak"),
-        ("fleet --tell", "fleet --verbose"),
-        ("soak --seed 1 --count 1 --folder out", "soak --seed 1 --count 1 --output-dir out"),
-    ] {
-        assert_eq!(parse(old), parse(new));
     }
 }
 

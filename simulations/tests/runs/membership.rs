@@ -13,7 +13,6 @@ fn eight_nodes_detect_a_crash_without_false_verdicts() {
         updates: 2,
         crashes: 1,
         format: None,
-        json: false,
     };
     for report in run(&args).unwrap() {
         assert!(report.joined_ms.is_some(), "{report:?}");

@@ -15,7 +15,7 @@ async fn the_nodes_and_services_of_a_running_cluster_are_simulated() {
     let (file, report) = (server.dir().join("short.toml"), server.dir().join("report.html"));
     std::fs::write(&file, SHORT).unwrap();
     let (file, report) = (file.to_str().unwrap(), report.to_str().unwrap());
-    let args = ["simulate", "scenario", file, "--from-cluster", "--json", "--html", report];
+    let args = ["simulate", "scenario", file, "--from-cluster", "--format=json", "--html", report];
     let done = server.run(&args).await;
     assert_eq!(done.code, 0, "{done:?}");
     // The trace follows the JSON.

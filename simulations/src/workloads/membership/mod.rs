@@ -53,7 +53,7 @@ pub struct Args {
     #[arg(long, default_value_t = 2)]
     pub minutes: u64,
     /// Number of updates whose propagation is measured.
-    #[arg(long = "updates", alias = "news", default_value_t = 10)]
+    #[arg(long, default_value_t = 10)]
     pub updates: usize,
     /// Number of nodes to crash permanently, one after another.
     #[arg(long, default_value_t = 5)]
@@ -61,8 +61,6 @@ pub struct Args {
     /// Output format.
     #[arg(long, value_parser = ["table", "json"])]
     pub format: Option<String>,
-    #[arg(long, hide = true, default_value_if("format", "json", "true"))]
-    pub json: bool,
 }
 
 /// The median and maximum of a set of measurements, in virtual milliseconds.
