@@ -32,7 +32,7 @@ pub(super) fn keep_stored(project: &mut Project<'_>) -> bool {
 pub(super) async fn pin_and_mount(
     client: &Client,
     project: &mut Project<'_>,
-    old: Option<&OldProject>,
+    old: Option<&mut OldProject>,
     flags: &ProjectFlags,
 ) -> Result<Builds, Failure> {
     let mut builds = Builds::plan(client, project, flags).await?;
@@ -48,13 +48,13 @@ pub(super) async fn pin_and_mount(
 async fn build_and_mount(
     client: &Client,
     project: &mut Project<'_>,
-    old: Option<&OldProject>,
+    mut old: Option<&mut OldProject>,
     flags: &ProjectFlags,
     builds: &mut Builds,
 ) -> Outcome {
     builds.run(project)?;
     let mut pin = async |project: &mut Project<'_>| {
-        if let Some(old) = old {
+        if let Some(old) = &mut old {
             old.align(client, &mut project.stack, flags.pull).await?;
         }
         Box::pin(images::pin_all(client, project, flags, builds)).await

@@ -375,8 +375,8 @@ async fn build_and_apply(
     down::refuse_during_return(client, &project.stack.name).await?;
     let origins = Origins::read(client, &project).await?;
     origins.check(&project)?;
-    let old = OldProject::find(client, &project.stack, &project.cluster, flags.adopt).await?;
-    let pinned = image_volumes::pin_and_mount(client, &mut project, old.as_ref(), &flags.project);
+    let mut old = OldProject::find(client, &project.stack, &project.cluster, flags.adopt).await?;
+    let pinned = image_volumes::pin_and_mount(client, &mut project, old.as_mut(), &flags.project);
     let builds = Box::pin(pinned).await?;
     let outcome = Box::pin(plan_and_apply(client, &project, old, origins, &builds, flags)).await;
     crate::interrupt::shield(builds.discard(client)).await;

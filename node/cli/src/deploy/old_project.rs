@@ -164,7 +164,12 @@ impl OldProject {
     }
 
     /// Keeps what the new services would otherwise change about the containers.
-    pub(super) async fn align(&self, client: &Client, stack: &mut Stack, pulls: bool) -> Outcome {
+    pub(super) async fn align(
+        &mut self,
+        client: &Client,
+        stack: &mut Stack,
+        pulls: bool,
+    ) -> Outcome {
         if !self.is_replaced && !pulls {
             self.keep_images(client, stack).await?;
         }
@@ -174,7 +179,7 @@ impl OldProject {
                 service.allow_slow_start();
             }
         }
-        listeners::skip_unused_ports(client, &self.containers, stack).await
+        listeners::skip_unused_ports(client, &self.containers, &mut self.original, stack).await
     }
 
     /// Returns the anonymous volumes whose data the stack's volumes get, as directories.

@@ -63,6 +63,20 @@ impl OriginalStates {
         self.0.containers.get(&container.id)
     }
 
+    /// `containers` are the replicas of one service, which share the finding.
+    pub(super) fn set_port_use(&mut self, containers: &[&InspectedContainer], port_use: PortUse) {
+        for container in containers {
+            if let Some(state) = self.0.containers.get_mut(&container.id) {
+                state.port_use = port_use;
+            }
+        }
+    }
+
+    pub(super) fn port_use(&self, containers: &[&InspectedContainer]) -> PortUse {
+        let states = containers.iter().filter_map(|container| self.of(container));
+        states.map(|state| state.port_use).max().unwrap_or_default()
+    }
+
     pub(super) fn has_running(&self) -> bool {
         self.0.containers.values().any(|state| state.is_running)
     }
@@ -89,5 +103,29 @@ impl OriginalStates {
         format!(
             "`docker stack rm {stack}` and, once its containers have stopped, `docker compose start`{updates}"
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_use_of_its_ports_is_known_after_a_container_has_stopped() {
+        let stopped: InspectedContainer = serde_json::from_value(json!({
+            "Id": "c", "Name": "/c", "Image": "i", "State": {"Running": false}, "Mounts": [],
+            "Config": {"Image": "x:1", "Labels": {}},
+            "HostConfig": {"RestartPolicy": {"Name": "no"}},
+        }))
+        .unwrap();
+        let state = json!({"name": "c", "is_running": true, "restart_policy": {"Name": "no"}});
+        let stored = json!({"containers": {"c": state}, "created": []});
+        let mut first = OriginalStates(serde_json::from_value(stored).unwrap());
+        assert_eq!(first.port_use(&[&stopped]), PortUse::Likely);
+        first.set_port_use(&[&stopped], PortUse::Never);
+        let repeated = OriginalStates(serde_json::from_value(json!(first.0)).unwrap());
+        assert_eq!(repeated.port_use(&[&stopped]), PortUse::Never);
     }
 }

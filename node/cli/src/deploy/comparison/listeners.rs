@@ -6,11 +6,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use procfs::net::{TcpNetEntry, TcpState};
 use serde_json::Value;
 use shoal_compose::Stack;
+use shoal_model::stack_record::PortUse;
 use shoal_wire::containers::InspectedContainer;
 
 use super::inspect_raw;
 use crate::client::Client;
 use crate::deploy::old_project::belongs_to;
+use crate::deploy::original_states::OriginalStates;
 use crate::exit::Outcome;
 
 /// A younger container may still be about to listen.
@@ -18,48 +20,49 @@ const START_TIME: Duration = Duration::from_secs(20);
 const SLOW_START_TIME: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Only a running container can be examined, so the findings go into `original`, where a repeated adoption finds them.
 pub(in crate::deploy) async fn skip_unused_ports(
     client: &Client,
     containers: &[InspectedContainer],
+    original: &mut OriginalStates,
     stack: &mut Stack,
 ) -> Outcome {
     for service in &mut stack.services {
         let ports = service.awaited_ports();
-        let old = containers.iter().find(|old| old.is_running() && belongs_to(old, service));
-        let Some(old) = old else { continue };
         if ports.is_empty() {
             continue;
         }
-        match find_use(&ports, old, &inspect_raw(client, old).await?).await {
-            Use::Likely => {}
-            Use::NotYet => service.remove_port_wait(),
-            Use::Never => service.adopt_unused_ports(),
+        let own = Vec::from_iter(containers.iter().filter(|old| belongs_to(old, service)));
+        if let Some(old) = own.iter().find(|old| old.is_running()) {
+            original
+                .set_port_use(&own, find_use(&ports, old, &inspect_raw(client, old).await?).await);
+        }
+        match original.port_use(&own) {
+            PortUse::Likely => {}
+            PortUse::NotYet => service.remove_port_wait(),
+            PortUse::Never => service.adopt_unused_ports(),
         }
     }
     Ok(())
 }
 
-enum Use {
-    /// One of the ports is open, or the container cannot be examined.
-    Likely,
-    /// The container listens on nothing, but may be slow to start.
-    NotYet,
-    Never,
-}
-
-async fn find_use(ports: &[u16], container: &InspectedContainer, inspected: &Value) -> Use {
-    let Some(started) = container.started() else { return Use::Likely };
+async fn find_use(ports: &[u16], container: &InspectedContainer, inspected: &Value) -> PortUse {
+    let Some(started) = container.started() else { return PortUse::Likely };
     let started = SystemTime::now().min(UNIX_EPOCH + Duration::from_millis(started.0));
     while let Some(open) = read_ports(container, inspected)
         && !ports.iter().any(|port| open.contains(port))
     {
         let age = started.elapsed().unwrap_or_default();
         if age >= START_TIME {
-            return if open.is_empty() && age < SLOW_START_TIME { Use::NotYet } else { Use::Never };
+            return if open.is_empty() && age < SLOW_START_TIME {
+                PortUse::NotYet
+            } else {
+                PortUse::Never
+            };
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Use::Likely
+    PortUse::Likely
 }
 
 /// Returns `None` if the container's process is not visible here, or its sockets cannot be told from the host's.
