@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use serde_json::{Value, json};
-use shoal_compose::Stack;
+use shoal_compose::{Service, Stack};
 use shoal_model::stack_record::RestartPolicy;
 use shoal_release::Verdict;
 use shoal_wire::containers::{InspectedContainer, ListedContainer};
+use shoal_wire::v1::ServiceChange;
 
 use super::apply::{self, Options};
 use super::builds::Builds;
@@ -113,8 +114,11 @@ pub(super) async fn abandon(client: &Client, Plan { stack, cluster, .. }: &Plan)
 }
 
 /// Refuses a service that could not start, such as one with a device on a node that allows none.
-fn check_placement(plan: &Plan, host: &str) -> Outcome {
-    let obstacles = Vec::from_iter(plan.changed().filter_map(|(service, change)| {
+fn check_placement<'a>(
+    changed: impl Iterator<Item = (&'a Service, &'a ServiceChange)>,
+    host: &str,
+) -> Outcome {
+    let obstacles = Vec::from_iter(changed.filter_map(|(service, change)| {
         find_obstacle(service, change).map(|obstacle| format!("{}: {obstacle}", service.name))
     }));
     if obstacles.is_empty() {
@@ -150,7 +154,7 @@ async fn switch(
         directories.extend(project.stack.mounted_directories().into_iter().cloned());
         let moves = Moves::prepare(client, &directories).await?;
         let plan = Plan::new(client, held, project.cluster.clone(), Purpose::Deploy).await?;
-        check_placement(&plan, &old.host.name)?;
+        check_placement(plan.changed(), &old.host.name)?;
         let new_objects = paths_of_new_objects(&plan);
         let plan = apply::prepare(client, plan).await?;
         let created = old.original.save(client, name, new_objects).await?;
@@ -346,5 +350,23 @@ async fn post(
     match client.exchange(Method::POST, &path, body.as_ref()).await {
         Err(ClientError::Refused { reason: Refusal::NotModified, .. }) => Ok(()),
         response => response.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_service_without_any_placed_replica_is_refused() {
+        let service = Service { name: "shop_vpn".into(), spec: json!({}), ..Service::default() };
+        let pending = [("no host allows devices".to_owned(), vec!["shop_vpn.2".to_owned()])].into();
+        let mut change = ServiceChange { starts_tasks: true, pending, ..ServiceChange::default() };
+        let failure = check_placement([(&service, &change)].into_iter(), "h1").unwrap_err();
+        for part in ["must suit h1", "Nothing was changed", "shop_vpn: no host allows devices"] {
+            assert!(failure.message.contains(part), "{failure}");
+        }
+        change.starts.push("shop_vpn.1".to_owned());
+        assert_eq!(check_placement([(&service, &change)].into_iter(), "h1"), Ok(()));
     }
 }

@@ -11,7 +11,7 @@ use tokio::net::UnixListener;
 use crate::run::Server;
 
 /// Starts a fake manager that serves the list endpoints, one request per connection.
-fn manager(server: &Server, status: &'static str, respond: fn(&str) -> Value) -> String {
+pub(crate) fn manager(server: &Server, status: &'static str, respond: fn(&str) -> Value) -> String {
     let socket = server.dir().join("manager.sock");
     let listener = UnixListener::bind(&socket).unwrap();
     tokio::spawn(async move {
@@ -33,7 +33,7 @@ fn manager(server: &Server, status: &'static str, respond: fn(&str) -> Value) ->
     format!("unix://{}", socket.display())
 }
 
-fn swarm(list: &str) -> Value {
+pub(crate) fn swarm(list: &str) -> Value {
     match list {
         "services" => json!([
             { "ID": "1", "Spec": {

@@ -5,8 +5,9 @@ use std::fs;
 use super::nodes::{self, Cores};
 use super::proxy::Fault;
 use super::{Row, Run, Subject, lines_of, rows};
-use crate::deploy;
 use crate::harness::{BETA, GAMMA};
+use crate::run::Server;
+use crate::{deploy, import};
 
 const REASON: &str = "another command has taken over";
 
@@ -95,6 +96,21 @@ async fn a_superseded_command_changes_nothing_more() {
         };
         problems.extend(supersede(line, &subject, &subject.run(None).await).await);
     }
+    assert!(problems.is_empty(), "{}", problems.join("\n\n"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_superseded_import_creates_nothing_more() {
+    let source = Server::start().await;
+    fs::write(source.dir().join("key"), "sesame").unwrap();
+    let (from, secrets) =
+        (import::manager(&source, "200 OK", import::swarm), source.dir().display());
+    let line =
+        format!("import swarm --from {from} --secrets {secrets} --stopped --without-networks");
+    let subject = Subject::Cores { setup: &[], line: &line };
+    let baseline = subject.run(None).await;
+    assert!(baseline.code == 0 && has_lock(&baseline), "{}", baseline.describe());
+    let problems = supersede(&line, &subject, &baseline).await;
     assert!(problems.is_empty(), "{}", problems.join("\n\n"));
 }
 
