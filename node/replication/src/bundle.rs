@@ -106,13 +106,6 @@ impl Bundle {
         self.assignment.as_ref().is_some_and(|assignment| assignment.is_writer(host))
     }
 
-    /// Whether the member runs a protocol before 17.
-    pub(super) fn is_older(&self, member: NodeId) -> bool {
-        self.assignment
-            .as_ref()
-            .is_some_and(|assignment| assignment.older_members.contains(&member))
-    }
-
     /// Returns `false` if the disk is busy or has just failed. The bundle is advanced again when that is over, so callers need no timer.
     pub(super) fn start_on_disk(&mut self, job: Job, context: &mut Context) -> bool {
         self.disk.start(&self.volumes, job, context)
@@ -165,23 +158,10 @@ impl Bundle {
         request: Request,
         context: &mut Context,
     ) {
-        // The requests of members before protocol 17 have no clock reading, so their rounds cannot be dated.
-        let undated =
-            |has_valid_copy, adopting| Subscription { has_valid_copy, adopting, clock_ms: None };
         match request {
             Request::Subscribe { volumes, has_valid_copy, adopting, clock_ms } => {
-                let subscription =
-                    Subscription { has_valid_copy, adopting, clock_ms: Some(clock_ms) };
+                let subscription = Subscription { has_valid_copy, adopting, clock_ms };
                 self.accept_follower(stream, from, &volumes, subscription, context);
-            }
-            Request::Follow { volume, whole } => {
-                self.accept_follower(stream, from, &[volume], undated(whole, false), context);
-            }
-            Request::FollowBundle { volumes, whole } => {
-                self.accept_follower(stream, from, &volumes, undated(whole, false), context);
-            }
-            Request::Adopt { volume, whole } => {
-                self.accept_follower(stream, from, &[volume], undated(whole, true), context);
             }
             Request::Inventory { .. } => self.accept_inventory(stream, from, None, context),
             Request::Resume { bases, .. } => {
@@ -190,12 +170,8 @@ impl Bundle {
             Request::Describe { .. } => {
                 self.describe_requests.push((stream, from, self.disk.ticket()))
             }
-            Request::Confirm { position, last, .. } => {
-                self.confirm(from, position, last, None, context);
-                context.close(stream);
-            }
             Request::Acknowledge { position, last, clock_ms, .. } => {
-                self.confirm(from, position, last, Some(clock_ms), context);
+                self.confirm(from, position, last, clock_ms, context);
                 context.close(stream);
             }
             Request::Compare { .. } if self.standby.has_sent_cached_hashes(from) => {

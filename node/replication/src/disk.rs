@@ -28,8 +28,8 @@ pub struct VolumeState {
     pub own: bool,
     /// Changes whenever a file changes.
     pub fingerprint: u64,
-    /// The fingerprint when it became a copy, so that a different one shows an outside change. Copies made by protocol
-    /// 8 have none.
+    /// The fingerprint when it became a copy, so that a different one shows an outside change. A stored copy may have
+    /// none, and gets one with its next round.
     pub seal: Option<u64>,
     /// The volume is marked as written, but still has the files of the copy at this position.
     pub former: Option<Position>,

@@ -226,9 +226,8 @@ impl Election<'_> {
         let received_position =
             if self.inspection.position() == self.received { self.received } else { None };
         match (received_position, response) {
-            // Protocol 8 numbers each standby's final round separately, and keeps the lowest number.
             (Some(received_position), Some(Response::Copy { position, .. }))
-                if position.epoch == received_position.epoch && *position <= received_position =>
+                if *position == received_position =>
             {
                 start(Origin {
                     base: Some(received_position),

@@ -68,11 +68,10 @@ pub enum Job {
     /// Send a request that has no response.
     Notify { to: NodeId, request: Request },
 
-    /// Get the inventory of the member at the other end, as the base of all differences on this stream. With
-    /// `keep_allocation`, these tell the member which files own all their blocks, and may come from file system
-    /// snapshots: [`Outcome::UsesSnapshots`]. The content is then compared in the background, or with `verify` at once.
+    /// Get the inventory of the member at the other end, as the base of all differences on this stream. These may come from file
+    /// system snapshots: [`Outcome::UsesSnapshots`]. The content is then compared in the background, or with `verify` at once.
     /// Without snapshots, it may give [`Outcome::UsesCache`]. If only some volumes have them, it gives [`Outcome::UsesBothMethods`].
-    FetchInventory { stream: StreamId, from: NodeId, keep_allocation: bool, verify: bool },
+    FetchInventory { stream: StreamId, from: NodeId, verify: bool },
     /// Read the files again whose hashes are cached, and have the member `to` do the same. It runs beside the stream's other
     /// jobs, and gives [`Outcome::UsesCache`] unless neither host has such files.
     Reread { stream: StreamId, to: NodeId },

@@ -421,13 +421,13 @@ impl Bundle {
     }
 
     /// Records that a member has received everything up to `position`. With `last`, that was a final round, read while
-    /// nothing wrote the volumes. `clock_ms` is a reading of the member's clock, which older members do not send.
+    /// nothing wrote the volumes. `clock_ms` is a reading of the member's clock.
     pub(super) fn confirm(
         &mut self,
         from: NodeId,
         position: Position,
         last: bool,
-        clock_ms: Option<u64>,
+        clock_ms: u64,
         context: &mut Context,
     ) {
         let equal_at = self.confirm_sent(from, position, clock_ms, context.now.at);

@@ -40,8 +40,8 @@ const COMPARISON_DUE: &str = "the stream restarts to compare the plain volumes";
 pub(super) struct Subscription {
     pub(super) has_valid_copy: bool,
     pub(super) adopting: bool,
-    /// The member's clock when it asked. `None` before protocol 17.
-    pub(super) clock_ms: Option<u64>,
+    /// The member's clock when it asked.
+    pub(super) clock_ms: u64,
 }
 
 /// A time on this host's clock, and a lower bound for what the member's clock showed then.
@@ -82,14 +82,6 @@ enum Source {
     Snapshots,
     /// File system snapshots, in rounds that a planned move waits for. Becomes `Snapshots` when the move can go ahead.
     PreparingMove(Preparation),
-}
-
-/// The messages that the member understands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Protocol {
-    /// Before protocol 17: rounds have no time, and there are neither catch-ups nor empty heartbeats.
-    Undated,
-    Dated,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,7 +165,6 @@ pub(super) struct Sender {
     member: NodeId,
     /// The member has asked for data that is not replicated yet.
     adopting: bool,
-    protocol: Protocol,
     source: Source,
     /// Set if some volumes are scanned although others have snapshots: when the stream has to start again, which compares the former.
     /// The member does not do that, because it relies on the scrub of a stream that has resumed from snapshots.
@@ -210,11 +201,10 @@ impl Sender {
         at: Instant,
     ) -> Self {
         let Subscription { has_valid_copy, adopting, clock_ms } = subscription;
-        let clock = ClockPair { local: at, remote_ms: clock_ms.unwrap_or(0) };
+        let clock = ClockPair { local: at, remote_ms: clock_ms };
         Self {
             member,
             adopting,
-            protocol: if clock_ms.is_some() { Protocol::Dated } else { Protocol::Undated },
             source: Source::Files,
             mixed_until: None,
             step: SenderStep::Accepted(ticket),
@@ -258,10 +248,10 @@ impl Sender {
     fn send_bulk(&mut self, stream: StreamId, passes: u32) {
         self.pacing.note_catch_up();
         let step = SenderStep::SendingBulk { passes };
-        match (self.delivery, self.scans(), self.protocol) {
-            (Delivery::NoCopy, ..) => self.begin(step, Job::Fill { stream }),
-            (_, true, Protocol::Dated) => self.begin(step, Job::CatchUp { stream }),
-            // Rounds from snapshots need no catch-up, and an older member would overwrite its valid copy with one.
+        match self.delivery {
+            Delivery::NoCopy => self.begin(step, Job::Fill { stream }),
+            _ if self.scans() => self.begin(step, Job::CatchUp { stream }),
+            // Rounds from snapshots need no catch-up.
             _ => self.step = SenderStep::Idle,
         }
     }
@@ -326,17 +316,13 @@ impl Sender {
         };
     }
 
-    /// Queues the snapshot that was just taken as the next round, in the form that the member understands.
+    /// Queues the snapshot that was just taken as the next round.
     fn send_round(&mut self, stream: StreamId, round: SentRound) {
         self.delivery = Delivery::Unconfirmed(round);
         if self.is_preparing_move() {
             self.haste = Haste::AskForConfirmation;
         }
-        let SentRound { position, is_final: last } = round;
-        let header = match self.protocol {
-            Protocol::Undated => Response::Round { position, last },
-            Protocol::Dated => Response::DatedRound(self.add_date(round)),
-        };
+        let header = Response::DatedRound(self.add_date(round));
         self.begin(SenderStep::Sending, Job::SendRound { stream, header });
     }
 
@@ -397,7 +383,7 @@ impl Bundle {
         &mut self,
         member: NodeId,
         position: Position,
-        clock_ms: Option<u64>,
+        clock_ms: u64,
         at: Instant,
     ) -> Option<Instant> {
         let sender = self.senders.values_mut().find(|sender| sender.member == member)?;
@@ -409,9 +395,7 @@ impl Bundle {
             // Little is left for the final round, or more passes would not make it less.
             sender.source = Source::Snapshots;
         }
-        if let Some(remote_ms) = clock_ms {
-            sender.clock = ClockPair { local: at, remote_ms };
-        }
+        sender.clock = ClockPair { local: at, remote_ms: clock_ms };
         Some(sender.compared.local)
     }
 
@@ -479,10 +463,9 @@ impl Bundle {
     fn begin_comparison(&self, stream: StreamId, sender: &mut Sender, offer: &Offer) {
         // Without a running task, a comparison of all content would prolong the downtime.
         let verify = *offer == Offer::Live && self.primary.awaits_verification(sender.member);
-        let (from, keep_allocation) = (sender.member, sender.protocol == Protocol::Dated);
         sender.begin(
             SenderStep::Comparing { verify },
-            Job::FetchInventory { stream, from, keep_allocation, verify },
+            Job::FetchInventory { stream, from: sender.member, verify },
         );
     }
 

@@ -86,8 +86,6 @@ struct Shortage {
 #[derive(Debug)]
 struct Link {
     stream: StreamId,
-    /// The stream was opened as to a member before protocol 17.
-    is_to_older: bool,
     step: StandbyStep,
     /// The epoch and round of the local copy. `None` if there is no valid copy to build on.
     position: Option<Position>,
@@ -113,10 +111,9 @@ struct Link {
 }
 
 impl Link {
-    fn new(stream: StreamId, is_to_older: bool, position: Option<Position>, at: Instant) -> Self {
+    fn new(stream: StreamId, position: Option<Position>, at: Instant) -> Self {
         Self {
             stream,
-            is_to_older,
             step: StandbyStep::Opening,
             position,
             reuses_data: false,
@@ -334,11 +331,8 @@ impl Bundle {
                 None
             }
         };
-        // The stream to an upgraded writer may be opened before its new version is known here.
-        let was_older = self.standby.link.as_ref().is_some_and(|link| link.is_to_older);
-        let is_upgraded = was_older && source.is_some_and(|source| !self.is_older(source));
         let standby = &mut self.standby;
-        if standby.source != source || is_upgraded {
+        if standby.source != source {
             standby.disconnect(context);
             (standby.source, standby.connecting, standby.problem) = (source, None, None);
             // The copy may be removed before this host is a standby again.
@@ -376,9 +370,9 @@ impl Bundle {
         let keeps_copies = is_kept && self.standby.no_space_step == 0;
         let is_valid =
             position.is_some() || keeps_copies && inspection.has_separate_copies(is_copied);
-        let request = self.subscription(source, is_valid || reuses_data, context.now.at);
+        let request = self.subscription(is_valid || reuses_data, context.now.at);
         let stream = StreamId(context.next_id());
-        let link = Link::new(stream, self.is_older(source), position, context.now.at);
+        let link = Link::new(stream, position, context.now.at);
         self.standby.link = Some(Link { reuses_data, ..link });
         context.start(
             &self.volumes,
@@ -389,25 +383,16 @@ impl Bundle {
 
     /// Whether the next stream may build on the local data instead of moving it aside.
     fn can_reuse(&self, inspection: &Inspection) -> bool {
-        // An older writer sends no catch-ups.
-        matches!(self.role(), Some(&VolumeRole::Secondary { writer }) if !self.is_older(writer))
+        matches!(self.role(), Some(VolumeRole::Secondary { .. }))
             && self.standby.reuse.has_attempts_left()
             && self.has_reusable_data(inspection)
     }
 
-    /// The request for a stream, in a form that the source's protocol has.
-    fn subscription(&self, source: NodeId, has_valid_copy: bool, at: Instant) -> Request {
-        let (volume, volumes) = (self.name(), self.volumes.clone());
+    /// The request for a stream.
+    fn subscription(&self, has_valid_copy: bool, at: Instant) -> Request {
+        let volumes = self.volumes.clone();
         let adopting = !self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer);
-        if !self.is_older(source) {
-            Request::Subscribe { volumes, has_valid_copy, adopting, clock_ms: at.0 }
-        } else if adopting {
-            Request::Adopt { volume, whole: has_valid_copy }
-        } else if volumes.len() > 1 {
-            Request::FollowBundle { volumes, whole: has_valid_copy }
-        } else {
-            Request::Follow { volume, whole: has_valid_copy }
-        }
+        Request::Subscribe { volumes, has_valid_copy, adopting, clock_ms: at.0 }
     }
 
     /// After a copy ran out of space, removes the useless partial copy and waits until 10% more space is free.

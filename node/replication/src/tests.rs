@@ -35,7 +35,6 @@ fn assign(role: VolumeRole) -> VolumeAssignments {
         removed: None,
         keeps_unique_writes: false,
         policy: VolumePolicy::default(),
-        older_members: BTreeSet::new(),
         suspects: BTreeSet::new(),
     };
     [("db".into(), assignment)].into()
@@ -147,24 +146,6 @@ fn reported_data_is_not_replaced_before_the_core_has_replied() {
     replicator.finish(now(60_000), report, Err("refused".into()));
     let jobs = run_local_jobs(&mut replicator, now(60_000));
     assert!(matches!(jobs[..], [(_, Job::Open { .. })]), "{jobs:?}");
-}
-
-#[test]
-fn a_standby_asks_in_the_protocol_of_its_writer_and_again_after_an_upgrade() {
-    let mut replicator = Replicator::new(NodeId(1), Incarnation(1), now(0));
-    let mut request_with = |older_members: &[NodeId]| {
-        let mut assignments = assign(VolumeRole::Secondary { writer: NodeId(2) });
-        let db = assignments.get_mut("db").unwrap();
-        db.epoch = 1;
-        db.older_members.extend(older_members);
-        replicator.set_assignments(now(0), &assignments);
-        match &run_local_jobs(&mut replicator, now(0))[..] {
-            [(_, Job::Open { request, .. })] => request.clone(),
-            jobs => panic!("{jobs:?}"),
-        }
-    };
-    assert!(matches!(request_with(&[NodeId(2)]), Request::Follow { .. }));
-    assert!(matches!(request_with(&[]), Request::Subscribe { .. }));
 }
 
 #[test]

@@ -58,7 +58,6 @@ pub struct Original {
     suspects: Suspects,
     pub(crate) cache: Option<Arc<HashCache>>,
     clock: ClockSteps,
-    keeps_allocation: bool,
     /// The listing of the last pre-scan, for use in the next freeze.
     listing: Option<Listing>,
     throttle: Option<Throttle>,
@@ -120,7 +119,6 @@ impl Original {
             suspects: Suspects::default(),
             cache: None,
             clock: ClockSteps::new(SystemTime::now()),
-            keeps_allocation: false,
             listing: None,
             throttle: None,
             longest_write: LONGEST_WRITE,
@@ -137,13 +135,6 @@ impl Original {
     /// Asks `probe` about the writers whenever a pre-scan finds a recent change. Any directory that other programs write to needs this.
     pub fn watch_writers(&mut self, probe: WriterProbe) {
         self.suspects.set_probe(probe);
-    }
-
-    /// Makes files that own all their blocks own them in the copy too. Otherwise pages of zeros become holes, which is
-    /// all that a standby before protocol 17 understands.
-    #[must_use]
-    pub fn keep_allocation(self) -> Self {
-        Self { keeps_allocation: true, ..self }
     }
 
     /// Starts from the standby's inventory ([`crate::Copy::inventory`]).
@@ -247,8 +238,7 @@ impl Original {
             return Ok(Backlog::default());
         }
         let (sources, mut writer) = (Sources::new(&self.known, all), BlockWriter::in_memory());
-        Scan::new(&sources, self.earlier_reads(), self.keeps_allocation, tree, None, &mut writer)
-            .prepare()
+        Scan::new(&sources, self.earlier_reads(), tree, None, &mut writer).prepare()
     }
 
     fn earlier_reads(&self) -> EarlierReads<'_> {
@@ -385,8 +375,7 @@ impl Original {
         let backlog = self.scope.take_backlog();
         let (sources, earlier) = (Sources::new(&self.known, &found), self.earlier_reads());
         writer.stream(|writer| {
-            Scan::new(&sources, earlier, self.keeps_allocation, &tree, until, writer)
-                .run(self.after, backlog)
+            Scan::new(&sources, earlier, &tree, until, writer).run(self.after, backlog)
         })
     }
 

@@ -61,7 +61,6 @@ pub(crate) struct EarlierReads<'a> {
 pub(crate) struct Scan<'a, 'g> {
     sources: &'a Sources<'a>,
     earlier: EarlierReads<'a>,
-    keeps_allocation: bool,
     tree: &'a Tree,
     until: Option<Instant>,
     writer: &'g mut BlockWriter,
@@ -78,7 +77,6 @@ impl<'a, 'g> Scan<'a, 'g> {
     pub(crate) fn new(
         sources: &'a Sources<'a>,
         earlier: EarlierReads<'a>,
-        keeps_allocation: bool,
         tree: &'a Tree,
         until: Option<Instant>,
         writer: &'g mut BlockWriter,
@@ -86,7 +84,6 @@ impl<'a, 'g> Scan<'a, 'g> {
         Self {
             sources,
             earlier,
-            keeps_allocation,
             tree,
             until,
             writer,
@@ -412,8 +409,8 @@ impl<'a, 'g> Scan<'a, 'g> {
         if let Some(cache) = cache {
             pages = cache.store(self.tree, found, pages);
         }
-        let is_preallocated =
-            self.keeps_allocation && found.is_fully_allocated() && pages.has_zeros(len);
+        // Pages of zeros become holes, unless the file owns all its blocks.
+        let is_preallocated = found.is_fully_allocated() && pages.has_zeros(len);
         if is_preallocated && (first.is_none() || before.is_none_or(|old| !old.is_preallocated)) {
             self.put_file_step(&mut first)?;
             self.put(&StreamStep::Allocate)?;

@@ -52,7 +52,6 @@ pub fn snapshot(
         .zip(into)
         .map(|(data, into)| Dirs { data: data.to_path_buf(), meta_dir: into.meta_dir.clone() });
     let mut original = Source::from_inventory(&Vec::from_iter(sources), &mut inventory.as_slice())?
-        .keep_allocation()
         .watch_writers(|_| writers.probe());
     let (mut copied, mut last_failure) = (0, String::new());
     for at_most in FREEZES.map(Duration::from_millis) {

@@ -84,12 +84,6 @@ impl Source {
         self
     }
 
-    /// See [`Original::keep_allocation`].
-    #[must_use]
-    pub fn keep_allocation(self) -> Self {
-        Self { originals: self.originals.into_iter().map(Original::keep_allocation).collect() }
-    }
-
     /// Runs [`Original::catch_up`] for each volume, and returns the total.
     ///
     /// # Errors

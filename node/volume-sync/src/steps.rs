@@ -123,15 +123,15 @@ pub(crate) enum StreamStep {
         name: RelPath,
         meta: FileMeta,
     },
-    /// Like `Data`, but the bytes are at the same offset in this file of the spool. Since protocol 17.
+    /// Like `Data`, but the bytes are at the same offset in this file of the spool.
     Spooled {
         file: u64,
         at: u64,
         len: u32,
     },
-    /// Allocates all blocks of the preceding `File`, after its data. Since protocol 17.
+    /// Allocates all blocks of the preceding `File`, after its data.
     Allocate,
-    /// Ends a difference that leads to a snapshot. Since protocol 17.
+    /// Ends a difference that leads to a snapshot.
     Trailer(Trailer),
 }
 
@@ -200,7 +200,7 @@ pub(crate) enum InventoryItem {
     Other {
         name: RelPath,
     },
-    /// The only element if the copy equals a snapshot that the writer has offered. Since protocol 17.
+    /// The only element if the copy equals a snapshot that the writer has offered.
     Snapshot {
         id: u64,
     },

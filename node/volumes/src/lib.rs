@@ -177,15 +177,14 @@ impl JobContext {
                 self.ask(to, &request, timeout).await.map(Outcome::Response)
             }
             Job::Notify { to, request } => self.open(stream, to, &request).await.map(done),
-            Job::FetchInventory { from, keep_allocation, verify, .. } => {
+            Job::FetchInventory { from, verify, .. } => {
                 let name = volumes.first().cloned().unwrap_or_default();
                 let is_running = move || {
                     let role =
                         assignments.borrow().get(&name).map(|assignment| assignment.role.clone());
                     matches!(role, Some(VolumeRole::Primary { running: true, .. }))
                 };
-                self.fetch_inventory(volumes, stream, from, keep_allocation, verify, is_running)
-                    .await
+                self.fetch_inventory(volumes, stream, from, verify, is_running).await
             }
             Job::Reread { to, .. } => self.reread(volumes, stream, to).await,
             Job::RereadCopy { .. } => self.reread_copy(volumes, stream).await.map(done),

@@ -311,7 +311,6 @@ impl JobContext {
         volumes: &[String],
         stream: &Stream,
         from: NodeId,
-        keep_allocation: bool,
         verify: bool,
         is_running: impl Fn() -> bool + Send + Sync + 'static,
     ) -> JobResult {
@@ -320,9 +319,7 @@ impl JobContext {
         super::logs::apply_to_files(bundle.clone()).await?;
         let volume = volumes.first().cloned().unwrap_or_default();
         let dirs = bundle.clone();
-        let find =
-            move || Ok::<_, JobFailure>(if keep_allocation { Bases::find(&dirs) } else { None });
-        let bases = blocking(find).await?;
+        let bases = blocking(move || Ok::<_, JobFailure>(Bases::find(&dirs))).await?;
         let scanned = bases.as_ref().map_or_else(|| (0..bundle.len()).collect(), Bases::scanned);
         *locked(&stream.space) = SpaceWatch::start(&bundle, &scanned, volumes, &self.local.status);
         let (request, outcome) = match &bases {
@@ -343,7 +340,6 @@ impl JobContext {
             let caches = open_caches(&bundle);
             used_caches.add(&caches);
             let configure = |source: Source| {
-                let source = if keep_allocation { source.keep_allocation() } else { source };
                 let source = source.use_caches(&select(&caches, &scanned));
                 source.watch_writers(|index| probes[index].clone()).throttle_while(is_running)
             };
@@ -361,9 +357,7 @@ impl JobContext {
                 None => {
                     let source =
                         Source::from_inventory(&bundle, &mut inventory).map_err(failure)?;
-                    // A receiver that is too old for allocations is also too old for snapshots.
-                    let candidates = if keep_allocation { bundle.clone() } else { Vec::new() };
-                    Sender::Scan(ScanSender::new(configure(source), candidates))
+                    Sender::Scan(ScanSender::new(configure(source), bundle.clone()))
                 }
             };
             Ok::<_, JobFailure>(SenderState { bundle, scanned, sender })

@@ -155,7 +155,6 @@ fn new_assignment(volume: &str, role: VolumeRole) -> VolumeAssignment {
         removed: None,
         keeps_unique_writes: false,
         policy: VolumePolicy::default(),
-        older_members: BTreeSet::new(),
         suspects: BTreeSet::new(),
     }
 }

@@ -62,8 +62,6 @@ pub struct VolumeAssignment {
     /// The removal has moved another host's data out of the cluster. Local writes that this data lacks must not be deleted.
     pub keeps_unique_writes: bool,
     pub policy: VolumePolicy,
-    /// The members that run a protocol before 17.
-    pub older_members: BTreeSet<NodeId>,
     /// While a task here waits for the lease and a majority responds to the requests for it: the writer and standbys that this
     /// node believes to be down.
     pub suspects: BTreeSet<NodeId>,

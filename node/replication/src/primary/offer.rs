@@ -231,11 +231,7 @@ impl Bundle {
                 false => Response::Refused("that host has no copy".to_owned()),
             };
         };
-        // A writer of protocol 8 ignores an undated copy, although it has no other host to wait for.
-        let asked_by_writer =
-            self.is_older(to) && self.role() == Some(&VolumeRole::Secondary { writer: to });
-        let age = self.standby.age(position, None, context.now.at);
-        match age.or(asked_by_writer.then(|| context.uptime())) {
+        match self.standby.age(position, None, context.now.at) {
             Some(lost) => Response::Copy { position, lost_ms: lost.0 },
             None => Response::UndatedCopy { position },
         }

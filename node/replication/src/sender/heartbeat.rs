@@ -2,7 +2,7 @@
 
 use membership::time::Instant;
 
-use super::{Protocol, Sender, SenderStep, SentRound};
+use super::{Sender, SenderStep, SentRound};
 use crate::Context;
 use crate::bundle::Bundle;
 use crate::job::{JobResult, StreamId};
@@ -53,8 +53,7 @@ impl Sender {
             return false;
         }
         // A member that has got nothing, and will get nothing for now, should time out and look for another source.
-        self.delivery.latest_round().is_some()
-            || self.protocol == Protocol::Dated && offer != Some(&Offer::Later)
+        self.delivery.latest_round().is_some() || offer != Some(&Offer::Later)
     }
 
     /// Returns the heartbeat that says that `round` is still the latest, and when it was last equal to the volumes.
@@ -64,16 +63,7 @@ impl Sender {
         if is_final {
             self.compared = self.clock.advance_to(at);
         }
-        match self.protocol {
-            Protocol::Undated => Response::Unchanged {
-                position: round.position,
-                last: is_final,
-                compared_ms: at.since(self.compared.local).0,
-            },
-            Protocol::Dated => {
-                Response::Heartbeat(Some(self.add_date(SentRound { is_final, ..round })))
-            }
-        }
+        Response::Heartbeat(Some(self.add_date(SentRound { is_final, ..round })))
     }
 }
 

@@ -4,7 +4,7 @@
 //! again. The stream then starts once more, which compares what they have read and repairs any difference.
 //!
 //! The writer asks with [`Request::Compare`](crate::Request::Compare). A member that has read its whole copy for the stream closes that
-//! call at once, as every release without a cache does.
+//! call at once.
 
 use super::{Delivery, Sender};
 use crate::bundle::Bundle;

@@ -16,20 +16,6 @@ use crate::{Context, Owner, ROUND_INTERVAL};
 const IDLE_TIMEOUT: Millis = Millis(20_000);
 const CANNOT_REUSE: &str = "the other host's data cannot be applied to the data on this host";
 
-/// Gives a round of a protocol before 17 a time, on the assumption that it was not delayed.
-fn add_date(response: Response, at: Instant) -> Response {
-    match response {
-        Response::Round { position, last } => {
-            Response::DatedRound(DatedRound { position, last, as_of_ms: at.0 })
-        }
-        Response::Unchanged { position, last, compared_ms } => {
-            let as_of_ms = at.0.saturating_sub(compared_ms);
-            Response::Heartbeat(Some(DatedRound { position, last, as_of_ms }))
-        }
-        other => other,
-    }
-}
-
 /// What the stream does after one of its jobs has succeeded.
 enum Next {
     /// Waits for the source's next response.
@@ -60,9 +46,7 @@ impl Standby {
                 self.note_applied(round, context);
                 Next::Confirm(round)
             }
-            (_, Outcome::Response(response)) => {
-                self.handle_response(add_date(response, at), epoch, at)
-            }
+            (_, Outcome::Response(response)) => self.handle_response(response, epoch, at),
             _ => Next::Receive,
         }
     }
@@ -218,11 +202,7 @@ impl Bundle {
         }
         link.unconfirmed = None;
         let (at, volume) = (context.now.at, self.name());
-        let request = if self.is_older(source) {
-            Request::Confirm { volume, position, last }
-        } else {
-            Request::Acknowledge { volume, position, last, clock_ms: at.0 }
-        };
+        let request = Request::Acknowledge { volume, position, last, clock_ms: at.0 };
         context.start(&self.volumes, Owner::Detached, Job::Notify { to: source, request });
     }
 }

@@ -6,7 +6,7 @@ fn verified_link(at: Instant) -> Link {
     Link {
         step: StandbyStep::Receiving,
         verified_at: Some(at),
-        ..Link::new(StreamId(1), false, None, Instant(0))
+        ..Link::new(StreamId(1), None, Instant(0))
     }
 }
 

@@ -106,12 +106,13 @@ fn run_writer(load: Load, until: u64) -> Log {
     }
     let mut log = Log::default();
     let mut results = Vec::<(u64, JobId, Outcome)>::new();
-    let mut confirmations = Vec::<(u64, Request)>::new();
+    let mut confirmations = Vec::<(u64, String, Position)>::new();
     for at in (0..until).step_by(10) {
         for (_, id, outcome) in results.extract_if(.., |(due, ..)| *due <= at) {
             host.replicator.finish(now(at), id, Ok(outcome));
         }
-        for (_, request) in confirmations.extract_if(.., |(due, _)| *due <= at) {
+        for (_, volume, position) in confirmations.extract_if(.., |(due, ..)| *due <= at) {
+            let request = Request::Acknowledge { volume, position, last: false, clock_ms: at };
             host.replicator.accept(now(at), PEER, request);
         }
         if load.asked_at == Some(at) {
@@ -135,10 +136,7 @@ fn run_writer(load: Load, until: u64) -> Log {
                 }
                 Job::SendRound { stream, header: Response::DatedRound(round) } => {
                     let (volume, position) = (streams[&stream].0.clone(), round.position);
-                    confirmations.push((
-                        at + load.transfer,
-                        Request::Confirm { volume, position, last: false },
-                    ));
+                    confirmations.push((at + load.transfer, volume, position));
                     (0, Outcome::Filled { bytes: load.bytes })
                 }
                 Job::Send { response: Response::Heartbeat(Some(round)), .. } => {

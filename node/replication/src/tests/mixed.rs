@@ -88,7 +88,8 @@ impl MixedWriter {
             }
             Job::SendRound { header: Response::DatedRound(round), .. } => {
                 let (volume, position) = ("db".to_owned(), round.position);
-                let request = Request::Confirm { volume, position, last: false };
+                let request =
+                    Request::Acknowledge { volume, position, last: false, clock_ms: self.at };
                 self.host.replicator.accept(now(self.at), PEER, request);
                 self.results[0].1.clone()
             }

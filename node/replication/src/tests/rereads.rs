@@ -52,7 +52,12 @@ impl Moving {
                         replicator.accept(
                             now,
                             PEER,
-                            Request::Confirm { volume, position, last: false },
+                            Request::Acknowledge {
+                                volume,
+                                position,
+                                last: false,
+                                clock_ms: now.at.0,
+                            },
                         );
                         self.rounds += 1;
                         Outcome::Filled { bytes: 0 }

@@ -77,7 +77,7 @@ fn only_the_first_round_keeps_what_it_overwrites() {
 
 #[test]
 fn other_data_is_moved_aside() {
-    let changes: [fn(&mut VolumeAssignment, &mut VolumeState); 8] = [
+    let changes: [fn(&mut VolumeAssignment, &mut VolumeState); 7] = [
         |_, volume| volume.bytes -= 1,
         |_, volume| volume.has_skipped = true,
         |_, volume| volume.is_damaged = true,
@@ -85,7 +85,6 @@ fn other_data_is_moved_aside() {
         |_, volume| volume.mark = None,
         |db, _| db.volumes[0].size = Some(1 << 40),
         |db, _| db.volumes[0].history.last_rounds = [(4, 0)].into(),
-        |db, _| db.older_members = [WRITER].into(),
     ];
     for (number, change) in changes.iter().enumerate() {
         let (mut assignments, mut disk) = (after_failover(STANDBY), large_disk());

@@ -143,8 +143,12 @@ fn the_limit_of_a_freeze_doubles_after_each_failure_up_to_the_maximum() {
             };
             host.replicator.finish(now(at), id, Ok(outcome));
             if let Job::SendRound { header: Response::DatedRound(round), .. } = job {
-                let confirmation =
-                    Request::Confirm { volume: "db".into(), position: round.position, last: false };
+                let confirmation = Request::Acknowledge {
+                    volume: "db".into(),
+                    position: round.position,
+                    last: false,
+                    clock_ms: at,
+                };
                 host.replicator.accept(now(at), PEER, confirmation);
             }
         }

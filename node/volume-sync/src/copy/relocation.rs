@@ -42,7 +42,7 @@ impl Relocation {
         let (duplicate, mut inventory) = (Target::open(slice::from_ref(duplicate))?, Vec::new());
         duplicate.inventory(&mut inventory)?;
         let source = Source::from_inventory(slice::from_ref(original), &mut inventory.as_slice())?;
-        Ok(Self { source: source.keep_allocation(), duplicate })
+        Ok(Self { source, duplicate })
     }
 
     /// Copies the changes since the previous pass. No round may be applied during the final one, which makes both equal.

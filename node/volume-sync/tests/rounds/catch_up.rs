@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 
-use shoal_volume_sync::{Copy, Error, Original, Position};
+use shoal_volume_sync::{Copy, Error, Position};
 
 use crate::pair::{Pair, in_memory, read_tree};
 
@@ -76,7 +76,6 @@ fn a_round_whose_spool_is_gone_is_refused_before_its_commit() {
 #[test]
 fn a_preallocated_file_keeps_its_blocks_and_a_sparse_one_its_holes() {
     let mut pair = Pair::in_memory();
-    pair.original = Original::new(&pair.at("")).keep_allocation();
     File::create(pair.at("sparse")).unwrap().set_len(MIB as u64).unwrap();
     for content in [0, 1, 0] {
         fs::write(pair.at("wal"), vec![content; MIB]).unwrap();

@@ -223,8 +223,8 @@ fn a_comparison_tells_damage_from_the_writes_since_the_last_round() {
     let mut reconnect_repairs = || {
         let (mut target, mut inventory) = (Target::open(&standby).unwrap(), Vec::new());
         target.inventory(&mut inventory).unwrap();
-        let source = Source::from_inventory(&writer, &mut inventory.as_slice()).unwrap();
-        let (mut source, mut catch_up, mut stream) = (source.keep_allocation(), vec![], vec![]);
+        let mut source = Source::from_inventory(&writer, &mut inventory.as_slice()).unwrap();
+        let (mut catch_up, mut stream) = (vec![], vec![]);
         source.catch_up(&mut catch_up).unwrap();
         target.catch_up(&mut catch_up.as_slice()).unwrap();
         source.difference(&mut stream, None).unwrap();

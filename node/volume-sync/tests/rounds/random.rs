@@ -106,7 +106,6 @@ fn copy_converges_under_random_changes_and_failures() {
 fn rounds_are_exact_after_any_changes_between_catch_ups() {
     for seed in 0..8 {
         let (mut pair, mut rng) = (Pair::in_memory(), Rng(seed));
-        pair.original = Original::new(&pair.at("")).keep_allocation();
         for _ in 0..80 {
             for _ in 0..rng.below(8) {
                 change(&pair.at(""), &mut rng);

@@ -28,8 +28,6 @@ use crate::{PUBLISH_INTERVAL, SharedStatus};
 const QUEUED_CHUNKS: usize = 4;
 /// A backup is dated by its upload, so a job that was held up for longer than this also waits for later writes.
 const MAX_HEAD_START: Duration = Duration::from_secs(10);
-/// The rounds of a protocol before 17 are dated by their arrival, which may be this long after they were read.
-const UNDATED_ROUND_DELAY: Duration = Duration::from_secs(2);
 /// A writer usually compares its volumes and reports the result within this time. If its rounds are rarer, they are
 /// unlikely to disturb a backup.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(8);
@@ -137,12 +135,10 @@ impl VolumeAdmin {
         }
         if is_standby {
             let bundle = self.find_assignment(names);
-            let has_older_members =
-                bundle.as_ref().is_some_and(|bundle| !bundle.older_members.is_empty());
             // The writer is asked for a comparison by the name of the bundle's first volume.
             let all = bundle.as_ref().map_or_else(|| names.to_vec(), VolumeAssignment::names);
             let max_lag = bundle.map(|bundle| bundle.policy).unwrap_or_default().max_lag();
-            let moment = choose_moment(began, since_boot(), has_older_members);
+            let moment = began.max(since_boot().saturating_sub(MAX_HEAD_START));
             wait_until_caught_up(&self.status, &all, moment, max_lag).await?;
         }
         let was_empty = self.are_empty(names).await?;
@@ -196,15 +192,6 @@ impl VolumeAdmin {
             }
         }
         Ok(true)
-    }
-}
-
-/// Returns the moment that a standby copy must have caught up with, for a job that started at `began`.
-fn choose_moment(began: Duration, now: Duration, has_older_members: bool) -> Duration {
-    if has_older_members {
-        now + UNDATED_ROUND_DELAY
-    } else {
-        began.max(now.saturating_sub(MAX_HEAD_START))
     }
 }
 
@@ -302,18 +289,6 @@ mod tests {
         assert_eq!(wait.as_mut().now_or_never(), None);
         publish(&status, 131, 30, None);
         assert_eq!(wait.now_or_never(), Some(Ok(())));
-    }
-
-    #[test]
-    fn a_round_that_arrives_just_after_the_start_counts_only_if_its_writer_has_dated_it() {
-        let (status, names) = (SharedStatus::default(), ["db".to_owned()]);
-        let is_current = |has_older_members| {
-            status.has_writes_before(&names, choose_moment(secs(100), secs(100), has_older_members))
-        };
-        publish(&status, 101, 0, None);
-        assert_eq!([false, true].map(is_current), [true, false]);
-        publish(&status, 103, 0, None);
-        assert!(is_current(true));
     }
 
     #[tokio::test(start_paused = true)]

@@ -94,7 +94,6 @@ async fn only_a_standby_logs_and_only_if_no_other_needs_its_snapshots() {
             removed: None,
             keeps_unique_writes: false,
             policy: Default::default(),
-            older_members: Default::default(),
             suspects: Default::default(),
         };
         let (_sender, assignments) = watch::channel(Arc::new([("db".into(), assignment)].into()));

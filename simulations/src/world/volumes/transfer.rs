@@ -158,11 +158,11 @@ impl World {
                 }
                 Ok(as_response(frame))
             }
-            Job::FetchInventory { stream, from, keep_allocation, verify } => {
+            Job::FetchInventory { stream, from, verify } => {
                 let volume = volumes[0].clone();
                 let request = match self.find_bases(ix, volumes) {
-                    Some(bases) if *keep_allocation => Request::Resume { volume, bases },
-                    _ => Request::Inventory { volume },
+                    Some(bases) => Request::Resume { volume, bases },
+                    None => Request::Inventory { volume },
                 };
                 if self.endpoint(ix, private_stream(id)).is_err() {
                     let state = SnapshotStream::new(volumes, verify.then_some(running.started));

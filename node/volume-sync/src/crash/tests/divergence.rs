@@ -43,8 +43,8 @@ fn prepare_equal(home: &Path) -> [PathBuf; 2] {
     let mut stream = Vec::new();
     let (mut target, mut inventory) = (Target::open(&writer).unwrap(), Vec::new());
     target.inventory(&mut inventory).unwrap();
-    let source = Source::from_inventory(&returned, &mut inventory.as_slice()).unwrap();
-    source.keep_allocation().difference(&mut stream, None).unwrap();
+    let mut source = Source::from_inventory(&returned, &mut inventory.as_slice()).unwrap();
+    source.difference(&mut stream, None).unwrap();
     target.fill(&mut stream.as_slice(), &mut |_| {}).unwrap();
     Target::open(&returned).unwrap().begin_writing(0).unwrap();
     [library.clone(), writer[0].data.clone()]
@@ -65,9 +65,8 @@ fn connect(home: &Path) -> (Target, Vec<u8>, u64) {
     let (mut target, mut inventory) =
         (Target::open(&bundle(home, "returned")).unwrap(), Vec::new());
     target.inventory(&mut inventory).unwrap();
-    let mut source = Source::from_inventory(&bundle(home, "writer"), &mut inventory.as_slice())
-        .unwrap()
-        .keep_allocation();
+    let mut source =
+        Source::from_inventory(&bundle(home, "writer"), &mut inventory.as_slice()).unwrap();
     let (mut pages, mut round) = (Vec::new(), Vec::new());
     let bytes = source.catch_up(&mut pages).unwrap();
     target.catch_up(&mut pages.as_slice()).unwrap();

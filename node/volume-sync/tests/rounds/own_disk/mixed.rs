@@ -71,9 +71,7 @@ impl Link {
         let name = standby[0].data.as_os_str().as_encoded_bytes();
         let peer = NodeId(name.iter().copied().map(u128::from).sum());
         let source =
-            MixedSource::new(writer, bases, peer, &mut response.as_slice(), verify, |plain| {
-                plain.keep_allocation()
-            });
+            MixedSource::new(writer, bases, peer, &mut response.as_slice(), verify, |plain| plain);
         let (writer, standby) = (writer.to_vec(), standby.to_vec());
         Self { source: source.unwrap(), target, writer, standby, is_resumed, log: None }
     }
