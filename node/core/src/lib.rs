@@ -44,6 +44,7 @@ pub mod images;
 pub mod network;
 pub(crate) mod node;
 pub(crate) mod peers;
+mod previous;
 pub mod query;
 pub(crate) mod records;
 pub mod scale;

@@ -237,9 +237,11 @@ pub struct TaskStatus {
     pub state: TaskState,
     /// When it entered `state`, by the wall clock of the node that runs it.
     pub since: Wall,
-    /// The status message, in Swarm's wording where Swarm has one. At most [`MAX_TEXT_BYTES`].
+    /// The status message, in Swarm's wording where Swarm has one. Like the error, it is a [`short_reason`].
+    #[serde(with = "crate::reason::encoding")]
     pub message: Reason,
-    /// Why the task is not running. At most [`MAX_TEXT_BYTES`].
+    /// Why the task is not running.
+    #[serde(with = "crate::reason::encoding::optional")]
     pub error: Option<Reason>,
     /// The container id assigned by Docker or by the process runtime.
     pub container: Option<String>,
@@ -270,6 +272,18 @@ impl TaskStatus {
             pid: None,
             exit_code: None,
             ports: Vec::new(),
+        }
+    }
+
+    /// Its message and its error.
+    pub fn reasons_mut(&mut self) -> impl Iterator<Item = &mut Reason> {
+        std::iter::once(&mut self.message).chain(&mut self.error)
+    }
+
+    /// Makes its encoding carry the sentences of its reasons instead of their values.
+    pub fn reduce_to_sentences(&mut self) {
+        for reason in self.reasons_mut() {
+            *reason = Reason::Sentence(short_text(&reason.to_string()));
         }
     }
 
@@ -329,6 +343,9 @@ impl TaskStatus {
 /// The longest message or error that a task status carries, in bytes: facts must stay small.
 pub const MAX_TEXT_BYTES: usize = 240;
 
+/// A detail of a reason is not truncated below this length, so that names stay whole.
+const MIN_DETAIL_BYTES: usize = 64;
+
 /// Replaces the middle of a truncated text.
 const ELLIPSIS: &str = " … ";
 
@@ -337,9 +354,24 @@ pub fn short_text(text: &str) -> String {
     truncate_middle(text, MAX_TEXT_BYTES)
 }
 
-/// Truncates the sentence of a reason to [`MAX_TEXT_BYTES`], and returns what a peer will read.
+/// Truncates the longest details of a reason, until its sentence fits into [`MAX_TEXT_BYTES`] or none of them is long.
 pub fn short_reason(reason: impl Into<Reason>) -> Reason {
-    Reason::decode(&short_text(&reason.into().to_string()))
+    let mut reason = reason.into();
+    // The output of a program ends with a line break.
+    if let Some(last) = reason.texts_mut().pop() {
+        last.truncate(last.trim_end().len());
+    }
+    let mut excess = reason.to_string().len().saturating_sub(MAX_TEXT_BYTES);
+    let mut texts = reason.texts_mut();
+    texts.sort_by_key(|text| std::cmp::Reverse(text.len()));
+    for text in texts {
+        let limit = text.len().saturating_sub(excess).max(MIN_DETAIL_BYTES);
+        if text.len() > limit {
+            excess = excess.saturating_sub(text.len() - limit);
+            *text = truncate_middle(text, limit);
+        }
+    }
+    reason
 }
 
 /// Truncates a text to `max_bytes` by removing its middle, because the root cause comes last in a chain of errors.

@@ -7,12 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::time::Millis;
 use shoal_model::io::volumes::{Loss, Origin, Position, PromotionRequest, Takeover};
-use shoal_model::reason::Obstacle;
+use shoal_model::reason::{Obstacle, Reason};
 use shoal_model::spec::volume_policy::{self, VolumePolicy};
 
 use super::disk::Inspection;
 use super::message::Response;
-use super::primary::EXTERNAL;
 
 /// How long to wait for the last writer. After an outage of all hosts, the host with the newest data may come up last.
 const WRITER_TIMEOUT: Millis = Millis(300_000);
@@ -42,7 +41,7 @@ pub(super) enum Choice {
     Poll,
     /// Fetch the data from the given host, then choose again.
     Fetch(NodeId),
-    Wait(String),
+    Wait(Reason),
 }
 
 /// The inputs of the choice.
@@ -89,6 +88,10 @@ fn start(origin: Origin) -> Choice {
     Choice::Start { origin, create: false }
 }
 
+fn wait_for(reason: impl Into<Reason>) -> Choice {
+    Choice::Wait(reason.into())
+}
+
 fn has_responded(responses: &Responses, host: &NodeId) -> bool {
     responses.get(host).is_some_and(Option::is_some)
 }
@@ -103,7 +106,7 @@ impl Election<'_> {
             // It has no copies, so it can only be used where it is.
             return match first_or_own {
                 true => start(Origin { base: Some(own), ..Origin::default() }),
-                false => Choice::Wait(format!("volume {}: {EXTERNAL}", self.volume)),
+                false => wait_for(Obstacle::ExternalVolume { volume: self.volume.to_owned() }),
             };
         }
         if self.promotion.takeover == Some(Takeover::Empty) {
@@ -166,10 +169,10 @@ impl Election<'_> {
     fn wait_for_member_data(&self, writer_has_nothing: bool) -> Choice {
         let problem =
             if writer_has_nothing { "is missing on its host" } else { "waits for its host" };
-        Choice::Wait(format!(
-            "volume {} {problem}. To start this member empty, use shoal service replace",
-            self.volume
-        ))
+        wait_for(Obstacle::MemberDataUnavailable {
+            volume: self.volume.to_owned(),
+            problem: problem.to_owned(),
+        })
     }
 
     /// This host is the recorded writer, but another may have succeeded it in a term whose record has not arrived. The
@@ -187,10 +190,7 @@ impl Election<'_> {
         }
         let Some(responses) = self.responses else { return Some(Choice::Poll) };
         if successors.iter().any(|host| !has_responded(responses, host)) {
-            return Some(Choice::Wait(format!(
-                "volume {0} was sent to a host that does not respond, and that may have newer data. To start anyway, run shoal volume force-promote {0} on this host",
-                self.volume
-            )));
+            return Some(wait_for(Obstacle::SilentSuccessor { volume: self.volume.to_owned() }));
         }
         // A standby that has writes of its own, or a copy from a later term, points to a successor.
         let is_ahead = |response: &Response| match response {
@@ -205,8 +205,8 @@ impl Election<'_> {
 
     /// The wait is bounded, because the term's record may have been lost with its hosts.
     fn wait_for_later_term(&self) -> Option<Choice> {
-        let reason = format!("another host may have taken volume {} over", self.volume);
-        (self.waited < SUCCESSOR_TIMEOUT).then_some(Choice::Wait(reason))
+        let reason = Obstacle::PossibleSuccessor { volume: self.volume.to_owned() };
+        (self.waited < SUCCESSOR_TIMEOUT).then(|| wait_for(reason))
     }
 
     /// A copy from a later term than the recorded one shows a writer that this host does not know, and that may be running.
@@ -289,7 +289,7 @@ impl Election<'_> {
         } else {
             MEMBER_TIMEOUT
         };
-        ((lacks_response || is_stale) && self.waited < limit).then_some(Choice::Wait(reason))
+        ((lacks_response || is_stale) && self.waited < limit).then(|| wait_for(reason))
     }
 
     /// The copy of a former standby may be arbitrarily old. It is not used while a member with recent data may return.
@@ -311,9 +311,7 @@ impl Election<'_> {
         let mut standbys = peers.union(suspects).filter(|host| in_sync.contains(host));
         let may_return = !is_writer_gone || standbys.any(|host| !has_responded(responses, host));
         let volume = self.volume;
-        may_return.then(|| Choice::Wait(format!(
-            "only an outdated copy of volume {volume} is reachable: waiting for its writer or a standby. To use it anyway, run shoal volume force-promote {volume} on this host"
-        )))
+        may_return.then(|| wait_for(Obstacle::OutdatedCopy { volume: volume.to_owned() }))
     }
 
     /// The writer may return with its data, and the volume's labels do not allow a failover to the local copy.
@@ -327,16 +325,12 @@ impl Election<'_> {
             let lag = self.lag.filter(|lag| *lag > self.policy.max_lag())?;
             format!("this copy was {lag} behind, which exceeds {}", volume_policy::MAX_LAG)
         };
-        Some(Choice::Wait(format!(
-            "volume {volume} waits for the host that wrote it: {reason}. To use the copy, run shoal volume force-promote {volume} on this host"
-        )))
+        Some(wait_for(Obstacle::FailoverForbidden { volume: volume.to_owned(), reason }))
     }
 
     fn wait_for_intact_copy(&self) -> Choice {
         let volume = self.volume;
-        Choice::Wait(format!(
-            "the copy of volume {volume} on this host is damaged, and no reachable host has an intact one. To use it anyway, run shoal volume force-promote {volume} on this host"
-        ))
+        wait_for(Obstacle::DamagedCopy { volume: volume.to_owned() })
     }
 
     /// Chooses the newest valid copy, because the writer's data is unavailable. With `writer_has_nothing`, the writer
@@ -381,17 +375,11 @@ impl Election<'_> {
             // and that a new volume starts empty.
             Choice::Start { origin: Origin { replaced: true, ..Origin::default() }, create: true }
         } else if writer_has_nothing {
-            Choice::Wait(format!(
-                "volume {volume} is missing on the host that wrote it, and no reachable host has a copy. Check its disk, then use shoal volume restore or import, or start empty with shoal volume force-promote {volume}"
-            ))
+            wait_for(Obstacle::MissingVolume { volume: volume.to_owned() })
         } else if self.inspection.any(|volume| volume.has_local_data()) {
-            Choice::Wait(format!(
-                "the copy of volume {volume} was changed on this host, and its writer is unreachable. To use it anyway, run shoal volume force-promote {volume} on this host"
-            ))
+            wait_for(Obstacle::ChangedCopy { volume: volume.to_owned() })
         } else {
-            Choice::Wait(format!(
-                "no reachable host has a valid copy of volume {volume}: waiting for the host that wrote it"
-            ))
+            wait_for(Obstacle::NoValidCopy { volume: volume.to_owned() })
         }
     }
 
@@ -415,9 +403,7 @@ impl Election<'_> {
         let stops_waiting = forced || is_gone || self.uptime >= WRITER_TIMEOUT;
         match known.map(Loss::AtMost).or(stops_waiting.then_some(Loss::Unknown)) {
             Some(lost) => start(Origin { base: Some(base), lost: Some(lost), ..Origin::default() }),
-            None => Choice::Wait(format!(
-                "this host's copy of volume {volume} may be stale: waiting up to five minutes for the host that wrote it. To use the copy now, run shoal volume force-promote {volume} on this host"
-            )),
+            None => wait_for(Obstacle::CopyOfUnknownAge { volume: volume.to_owned() }),
         }
     }
 
@@ -438,7 +424,7 @@ impl Election<'_> {
             old.iter().map(|candidate| (candidate.position, candidate.host)).collect();
         if sources.len() + versions.len() > 1 && self.promotion.takeover.is_none() {
             let (hosts, volume) = (sources.len() + versions.len(), self.volume.to_owned());
-            return Choice::Wait(Obstacle::DivergedCopies { hosts, volume }.to_string());
+            return wait_for(Obstacle::DivergedCopies { hosts, volume });
         }
         let newest = partial
             .iter()

@@ -10,6 +10,7 @@ use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::{
     BundleVolume, Origin, PromotionRequest, Takeover, VolumeMark, VolumeReport, VolumeRole,
 };
+use shoal_model::reason::{Reason, Wait};
 
 use super::bundle::Bundle;
 use super::disk::{Ticket, VolumeState};
@@ -77,12 +78,12 @@ pub(super) struct Promotion {
     /// The operator's data is in place, with this origin.
     restored: Option<Origin>,
     /// Why the task waits, as last reported.
-    reason: Option<String>,
+    reason: Option<Reason>,
 }
 
 impl Promotion {
     pub(super) fn reason(&self) -> Option<String> {
-        self.reason.clone()
+        self.reason.as_ref().map(Reason::to_string)
     }
 
     /// Discards an election in progress, whose inputs have changed.
@@ -164,7 +165,12 @@ impl Bundle {
             match self.disk.inspection(ticket) {
                 Some(inspection) => self.elect(&mut promotion, &params, &inspection, context),
                 None if self.disk.error.is_some() => {
-                    self.wait(&mut promotion, self.disk.error.clone(), RETRY, context);
+                    self.wait(
+                        &mut promotion,
+                        self.disk.error.clone().map(Reason::Other),
+                        RETRY,
+                        context,
+                    );
                 }
                 None => {}
             }
@@ -184,18 +190,21 @@ impl Bundle {
     fn wait(
         &self,
         promotion: &mut Promotion,
-        reason: Option<String>,
+        reason: Option<Reason>,
         pause: Millis,
         context: &mut Context,
     ) {
         let (volume, epoch) = (self.name(), promotion.request.epoch);
         let reason = reason.unwrap_or_else(|| match &self.standby.problem {
-            Some(problem) => format!("fetching volume {volume} from another host: {problem}"),
+            Some(problem) => {
+                format!("fetching volume {volume} from another host: {problem}").into()
+            }
             None if self.standby.needs_comparison => {
-                format!("comparing the copy of volume {volume} with the host that wrote it")
+                format!("comparing the copy of volume {volume} with the host that wrote it").into()
             }
             None => {
-                format!("waiting for the last changes from the host that wrote volume {volume}")
+                let subject = format!("the last changes from the host that wrote volume {volume}");
+                Wait::Other { subject }.into()
             }
         });
         promotion.step = PromotionStep::Waiting { until: context.now.at + pause };

@@ -95,9 +95,10 @@ pub(super) fn queue_full_result(action: &RuntimeAction) -> shoal_model::io::runt
         "{MAX_WAITING_ACTIONS} actions are already queued for this node's engine: nothing was done"
     );
     match action {
-        RuntimeAction::Start(_) | RuntimeAction::Prepare { .. } => {
-            ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, message }
-        }
+        RuntimeAction::Start(_) | RuntimeAction::Prepare { .. } => ActionResult::StartFailed {
+            reason: StartFailure::EngineUnavailable,
+            message: message.into(),
+        },
         RuntimeAction::Stop { .. } | RuntimeAction::Remove { .. } => {
             ActionResult::StopFailed { message }
         }

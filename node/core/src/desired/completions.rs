@@ -120,7 +120,18 @@ impl SlotSet {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EndedTask {
     pub node: NodeId,
+    #[serde(serialize_with = "serialize_with_sentences")]
     pub status: TaskStatus,
+}
+
+/// A record outlives the names of a reason's variants, whereas released sentences never change.
+fn serialize_with_sentences<S: serde::Serializer>(
+    status: &TaskStatus,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let mut status = status.clone();
+    status.reduce_to_sentences();
+    status.serialize(serializer)
 }
 
 /// The permanently finished slots of one job iteration, or of one service template.

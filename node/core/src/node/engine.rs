@@ -113,7 +113,9 @@ impl Node {
             RuntimeEvent::CannotFence { task, reason } => {
                 self.tasks.fail_unfenced(task, &reason, self.env.view.services(), now)
             }
-            RuntimeEvent::Fetching { task, text } => self.tasks.on_pull_progress(task, &text, now),
+            RuntimeEvent::Fetching { task, progress } => {
+                self.tasks.on_pull_progress(task, progress, now)
+            }
         }
     }
 

@@ -284,6 +284,13 @@ impl Peers {
             );
             env.warn(text);
         }
+        if fact.key == FactKey::Profile {
+            self.has_met_previous_release |= env
+                .view
+                .members()
+                .get(fact.owner)
+                .is_some_and(crate::previous::may_run_previous_release);
+        }
         if fact.key == FactKey::Edges && !forwards_updates(&env.view) {
             send_newer_incarnations(env, fact.owner);
         }

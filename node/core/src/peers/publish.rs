@@ -20,6 +20,7 @@ use crate::desired::derived::with_derived;
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::peers::state::Peers;
+use crate::previous;
 use crate::tasks::Tasks;
 use crate::tasks::accessors::reserved_by;
 use crate::view::View;
@@ -27,7 +28,7 @@ use crate::view::View;
 /// The number of a service's slots per part: small enough for a part to fit in a fact, and large enough that a hundred
 /// replicas need only a few facts.
 const SLOTS_PER_PART: u32 = 24;
-/// The length in bytes that messages are truncated to if a part is too large.
+/// The length in bytes that the texts of reasons are truncated to if a part is too large.
 const TRIMMED_TEXT: usize = 40;
 /// In clusters of up to this many members, every change of the health is published.
 const MAX_EAGER_MEMBERS: usize = 5;
@@ -118,20 +119,27 @@ impl Peers {
 
     /// Publishes the changes to this node's claims, endpoints and task history.
     pub(crate) fn publish_changes(&mut self, env: &mut Env, tasks: &mut Tasks) {
-        let changed = tasks.take_changed();
+        let mut changed = tasks.take_changed();
+        // A member of 0.7.0 may have missed the meaning of the reasons that were published before it was known.
+        if std::mem::take(&mut self.has_met_previous_release) {
+            changed.extend(self.parts.keys().map(|(service, _)| *service));
+            changed.extend(tasks.history().keys().copied());
+        }
         // `relayed` are other members' claims on slots that this node gives up. Peers must get them first.
         let (mut relayed, mut facts) = (Vec::new(), Vec::new());
         for service in changed {
-            let claims = tasks.claims(service);
+            let mut claims = tasks.claims(service);
             if !env.view.is_shared_in_simulation() {
                 relayed.extend(claims_of_successors(env, service, &claims));
                 env.view.set_claims(env.me, service, &claims);
             }
+            let mut ended = tasks.history().get(&service).cloned().unwrap_or_default();
+            let current = claims.values_mut().map(|claim| &mut claim.task);
+            previous::adapt_reasons(&env.view, current.chain(&mut ended));
             self.publish_claims(service, claims, &mut facts);
             self.publish_endpoints(env, tasks, service, &mut facts);
             facts.extend(self.publish_primaries(env, tasks, service));
             self.publish_pods(env, tasks, service, &mut facts);
-            let ended = tasks.history().get(&service).cloned().unwrap_or_default();
             if let Some(fact) = self.publish_history(service, ended) {
                 facts.push(fact);
             }
@@ -288,37 +296,23 @@ pub(crate) fn part_of(slot: Slot) -> u16 {
     u16::try_from(part).unwrap_or(u16::MAX)
 }
 
-/// Encodes claims as one fact. If they are too large, it shortens their messages, and at last drops those and the
+/// Encodes claims as one fact. If they are too large, it shortens their reasons, and at last drops those and the
 /// ports. `None` if even that does not fit.
-fn encode_part(mut claims: Vec<Claim>) -> Option<Vec<u8>> {
-    for trim in [usize::MAX, TRIMMED_TEXT, 0] {
-        for claim in &mut claims {
-            trim_reason(&mut claim.task.message, trim);
-            if let Some(error) = &mut claim.task.error {
-                trim_reason(error, trim);
-            }
-            if trim == 0 {
-                claim.task.ports.clear();
-            }
-        }
-        if let Ok(bytes) = wire::encode(&ClaimPart { claims: claims.clone() }) {
-            return Some(bytes);
-        }
+fn encode_part(claims: Vec<Claim>) -> Option<Vec<u8>> {
+    let mut part = ClaimPart { claims };
+    if let Ok(bytes) = wire::encode(&part) {
+        return Some(bytes);
     }
-    None
-}
-
-fn trim_reason(reason: &mut Reason, to: usize) {
-    // Nearly every part fits at the first attempt, which trims nothing.
-    if to == usize::MAX {
-        return;
+    let reasons = part.claims.iter_mut().flat_map(|claim| claim.task.reasons_mut());
+    for text in reasons.flat_map(Reason::texts_mut) {
+        text.truncate(text.floor_char_boundary(TRIMMED_TEXT));
     }
-    let text = reason.to_string();
-    if text.len() > to {
-        let mut end = to;
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
-        *reason = Reason::decode(&text[..end]);
+    if let Ok(bytes) = wire::encode(&part) {
+        return Some(bytes);
     }
+    for claim in &mut part.claims {
+        claim.task.reasons_mut().for_each(|reason| *reason = Reason::default());
+        claim.task.ports.clear();
+    }
+    wire::encode(&part).ok()
 }

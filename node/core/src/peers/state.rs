@@ -55,6 +55,8 @@ pub(crate) struct Peers {
     pub(super) parts: BTreeMap<(ServiceId, u16), Vec<u8>>,
     /// Like `parts`, for the endpoints of this node's tasks.
     pub(super) endpoint_parts: BTreeMap<(ServiceId, u16), Vec<u8>>,
+    /// Whether the profile of a member of 0.7.0 has arrived since the claims were last published.
+    pub(super) has_met_previous_release: bool,
     pub(super) pods: PodFacts,
     pub(super) paths: PathTracker,
     /// The encoded report of this host's subnets, until it has been published.
@@ -92,6 +94,7 @@ impl Peers {
             clocks: Clocks::new(now),
             parts: BTreeMap::new(),
             endpoint_parts: BTreeMap::new(),
+            has_met_previous_release: false,
             pods: PodFacts::default(),
             paths: PathTracker::default(),
             unpublished_subnets: None,

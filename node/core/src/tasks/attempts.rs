@@ -143,14 +143,14 @@ impl Tasks {
         let resources = match self.allocate_generic(task, &run.task_spec.generic) {
             Ok(resources) => resources,
             Err(reason) => {
-                return self.wait_for(slot_id, task, Wait::Resources, Reason::decode(&reason), now);
+                return self.wait_for(slot_id, task, Wait::Resources, Reason::Other(reason), now);
             }
         };
         let namespace = service.namespace.as_deref();
         let mut networking = match allocator.allocate(&run.task_spec, namespace, &run.addresses) {
             Ok(networking) => networking,
             Err(reason) => {
-                return self.wait_for(slot_id, task, Wait::Address, Reason::decode(&reason), now);
+                return self.wait_for(slot_id, task, Wait::Address, Reason::Other(reason), now);
             }
         };
         networking.awaits_closed_ports = run.task_spec.ports.iter().any(is_closed);

@@ -60,7 +60,7 @@ impl Tasks {
                 PendingAction::Start(slot_id, task),
                 ActionResult::StartFailed { reason: failure, message },
             ) => {
-                self.start_failed(slot_id, task, failure, &message, services, now);
+                self.start_failed(slot_id, task, failure, message, services, now);
             }
             (PendingAction::Prepare(slot_id, task), ActionResult::Prepared) => {
                 self.on_prepared(slot_id, task, id);
@@ -74,7 +74,7 @@ impl Tasks {
             (PendingAction::Prepare(slot_id, task), other) => {
                 let text = format!("unexpected runtime response to an image pull: {other:?}");
                 let failure = StartFailure::EngineUnavailable;
-                self.prepare_failed(slot_id, task, failure, text, services, now);
+                self.prepare_failed(slot_id, task, failure, text.into(), services, now);
             }
             (PendingAction::Stop(task), ActionResult::Stopped) => self.on_stopped(task, now.at),
             (PendingAction::Stop(task), ActionResult::StopFailed { .. }) => {
@@ -106,7 +106,14 @@ impl Tasks {
             (PendingAction::Remove(task), _) => _ = self.failed_removals.insert(task),
             (PendingAction::Start(slot_id, task), other) => {
                 let text = format!("unexpected runtime response to a start: {other:?}");
-                self.start_failed(slot_id, task, StartFailure::DidNotStart, &text, services, now);
+                self.start_failed(
+                    slot_id,
+                    task,
+                    StartFailure::DidNotStart,
+                    text.into(),
+                    services,
+                    now,
+                );
             }
             (PendingAction::Stop(task), _) => self.stop_failed(task, now.at),
         }
@@ -134,7 +141,7 @@ impl Tasks {
         slot_id: SlotId,
         task: TaskId,
         failure: StartFailure,
-        message: &str,
+        message: Reason,
         services: &Services,
         now: Now,
     ) {
@@ -170,7 +177,7 @@ impl Tasks {
                 run.start_unanswered |= is_unanswered;
                 run.since = now.at;
                 run.set_state(TaskState::Assigned, awaited, now.wall);
-                run.status.error = Some(short_reason(Reason::decode(message)));
+                run.status.error = Some(short_reason(message));
             }
             self.changed.insert(slot_id.service);
             return;
@@ -180,12 +187,7 @@ impl Tasks {
         } else {
             TaskState::Rejected
         };
-        let end = TaskExit {
-            state,
-            exit_code: None,
-            reason: Reason::decode(message),
-            cause: ExitCause::Failed,
-        };
+        let end = TaskExit { state, exit_code: None, reason: message, cause: ExitCause::Failed };
         // The engine may still execute an earlier request that it has not answered, so a stop has to follow.
         if self.run_mut(slot_id, task).is_some_and(|run| run.start_unanswered) {
             self.fail_and_stop(slot_id, task, end, None, services, now);
@@ -293,7 +295,7 @@ impl Tasks {
         }
         self.set_primary(slot_id, found.task, found.is_primary);
         let unready = (health == ContainerHealth::Unready)
-            .then(|| short_reason(detail_of(found).unwrap_or_default()));
+            .then(|| short_reason(found.detail.clone().unwrap_or_default()));
         let Some(run) = self.run_mut(slot_id, found.task) else { return };
         if run.is_unstarted() || matches!(run.stage, Stage::Starting(_)) {
             run.since = now.at;
@@ -374,7 +376,7 @@ impl Tasks {
             state: TaskState::Failed,
             exit_code: run.status.exit_code,
             reason: Fault::Unhealthy {
-                cause: Box::new(detail_of(found).unwrap_or(Fault::HealthCheck.into())),
+                cause: Box::new(found.detail.clone().unwrap_or(Fault::HealthCheck.into())),
             }
             .into(),
             cause: ExitCause::Failed,
@@ -441,7 +443,7 @@ impl Tasks {
             TaskExit { exit_code: Some(code), ..failed_watch(Fault::ExitedEarly.into()) }
         } else {
             let end = exit_end(code, out_of_memory);
-            TaskExit { reason: detail_of(found).unwrap_or(end.reason), ..end }
+            TaskExit { reason: found.detail.clone().unwrap_or(end.reason), ..end }
         };
         self.on_ended(slot_id, found.task, &end, restart_of(services, slot_id), now);
     }
@@ -498,9 +500,4 @@ fn exit_end(code: i32, out_of_memory: bool) -> TaskExit {
         _ => (TaskState::Failed, ExitCause::Failed),
     };
     TaskExit { state, exit_code: Some(code), reason, cause }
-}
-
-/// Why the runtime considers a container unready, unhealthy or ended, if it says so.
-fn detail_of(found: &ObservedContainer) -> Option<Reason> {
-    found.detail.as_deref().map(Reason::decode)
 }

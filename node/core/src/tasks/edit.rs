@@ -189,9 +189,10 @@ impl Tasks {
         now: Now,
     ) {
         let Some(run) = self.run_mut(slot_id, task) else { return };
+        let reason = short_reason(reason);
         if run.status.error.as_ref() != Some(&reason) {
             run.set_state(TaskState::Assigned, message, now.wall);
-            run.status.error = Some(short_reason(reason));
+            run.status.error = Some(reason);
             self.changed.insert(slot_id.service);
         }
     }

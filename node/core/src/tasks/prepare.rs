@@ -52,12 +52,12 @@ impl Tasks {
     }
 
     /// Records progress of a task's image pull.
-    pub(crate) fn on_pull_progress(&mut self, task: TaskId, text: &str, now: Now) {
+    pub(crate) fn on_pull_progress(&mut self, task: TaskId, progress: Reason, now: Now) {
         let Some(slot_id) = self.slot_of(task) else { return };
         let waits =
             |run: &&mut TaskRun| matches!(run.stage, Stage::Preparing(_) | Stage::Starting(_));
         let Some(run) = self.run_mut(slot_id, task).filter(waits) else { return };
-        run.set_state(TaskState::Preparing, short_reason(Reason::decode(text)), now.wall);
+        run.set_state(TaskState::Preparing, short_reason(progress), now.wall);
         self.changed.insert(slot_id.service);
     }
 
@@ -66,7 +66,7 @@ impl Tasks {
         slot_id: SlotId,
         task: TaskId,
         failure: StartFailure,
-        message: String,
+        message: Reason,
         services: &Services,
         now: Now,
     ) {
@@ -86,7 +86,7 @@ impl Tasks {
         let end = TaskExit {
             state: TaskState::Rejected,
             exit_code: None,
-            reason: Reason::decode(&message),
+            reason: message,
             cause: ExitCause::Failed,
         };
         self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);

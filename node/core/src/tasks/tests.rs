@@ -28,7 +28,7 @@ fn a_late_response_to_a_start_does_not_shorten_the_drain() {
 
     let timeout = ActionResult::StartFailed {
         reason: StartFailure::EngineUnavailable,
-        message: "timed out".into(),
+        message: "timed out".to_owned().into(),
     };
     tasks.on_action_result(ActionId(0), timeout, &Services::default(), now);
 

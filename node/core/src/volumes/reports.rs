@@ -113,13 +113,7 @@ impl VolumeReconciler<'_> {
                 if let Some(slot_id) = slot_of_term(&self.env.view, self.tasks, &volume, epoch)
                     && let Some(run) = self.tasks.run(slot_id).filter(|run| run.is_unstarted())
                 {
-                    self.tasks.wait_for(
-                        slot_id,
-                        run.id(),
-                        Wait::Data,
-                        Reason::decode(&reason),
-                        now,
-                    );
+                    self.tasks.wait_for(slot_id, run.id(), Wait::Data, reason, now);
                 }
             }
             VolumeReport::Copied { volume, epoch, to } => {

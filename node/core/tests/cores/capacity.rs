@@ -87,7 +87,7 @@ fn starts_on_an_unavailable_engine_are_retried_with_a_delay() {
         for (id, _) in std::mem::take(&mut slow.starts) {
             attempts += 1;
             let reason = StartFailure::EngineUnavailable;
-            let message = "connection reset".to_owned();
+            let message = "connection reset".to_owned().into();
             slow.feed(Input::Done { id, result: ActionResult::StartFailed { reason, message } });
         }
     }
@@ -104,7 +104,7 @@ fn task_whose_start_timed_out_is_stopped_before_the_next_one_starts() {
     for reason in [StartFailure::EngineUnavailable, StartFailure::DidNotStart] {
         slow.advance(10_000);
         let (id, _) = *slow.starts.last().expect("the task is started, then retried");
-        let result = ActionResult::StartFailed { reason, message: "no response".to_owned() };
+        let result = ActionResult::StartFailed { reason, message: "no response".to_owned().into() };
         slow.feed(Input::Done { id, result });
     }
     slow.advance(30_000);

@@ -19,6 +19,7 @@ use shoal_model::io::runtime::{
 use shoal_model::io::volumes::{Leases, Origin, VolumeReport, VolumeRole};
 use shoal_model::io::{CommandId, Notice, PersistId};
 use shoal_model::lifecycle::probing::Outcome;
+use shoal_model::reason::{Fault, Reason};
 use shoal_model::slot::Slot;
 use shoal_model::spec::registry_auth::AuthChange;
 
@@ -172,17 +173,18 @@ impl Host {
                     for (volume, assignment) in assignments.iter() {
                         let VolumeRole::Promoting(promotion) = &assignment.role else { continue };
                         let (volume, epoch) = (volume.clone(), promotion.epoch);
-                        let command = Command::Volume(match self.no_data.clone() {
-                            Some(reason) => VolumeReport::Waiting { volume, epoch, reason },
-                            None => VolumeReport::Ready {
-                                volumes: assignment.names(),
-                                epoch,
-                                task: promotion.task,
-                                after: assignment.epoch,
-                                origin: self.origin,
-                                at: now(self.at).at,
-                            },
-                        });
+                        let command =
+                            Command::Volume(match self.no_data.clone().map(Reason::Other) {
+                                Some(reason) => VolumeReport::Waiting { volume, epoch, reason },
+                                None => VolumeReport::Ready {
+                                    volumes: assignment.names(),
+                                    epoch,
+                                    task: promotion.task,
+                                    after: assignment.epoch,
+                                    origin: self.origin,
+                                    at: now(self.at).at,
+                                },
+                            });
                         self.feed(Input::Command { id: CommandId(9), command });
                     }
                 }
@@ -237,7 +239,7 @@ impl Host {
                         RuntimeAction::Prepare { .. } if self.cannot_pull => {
                             ActionResult::StartFailed {
                                 reason: StartFailure::NoSuchImage,
-                                message: "No such image".to_owned(),
+                                message: Fault::NoSuchImage { detail: String::new() }.into(),
                             }
                         }
                         RuntimeAction::Prepare { .. } => ActionResult::Prepared,

@@ -10,6 +10,7 @@ use shoal_model::io::notifications::{
 };
 use shoal_model::io::problem::{ProblemKind, texts};
 use shoal_model::io::runtime::{ActionResult, RuntimeEvent, StartFailure};
+use shoal_model::reason::Fault;
 use shoal_model::slot::{Slot, SlotId};
 
 use crate::harness::{addr, core, fact, now, profile, records};
@@ -125,7 +126,8 @@ fn a_missing_image_is_no_outage_once_the_replica_runs() {
     for _ in 0..2 {
         host.advance(20_000);
         let (id, _) = host.slow_engine.as_mut().unwrap().pop().expect("a task is starting");
-        let (reason, message) = (StartFailure::NoSuchImage, "No such image: x".to_owned());
+        let (reason, message) =
+            (StartFailure::NoSuchImage, Fault::NoSuchImage { detail: ": x".to_owned() }.into());
         host.feed(Input::Done { id, result: ActionResult::StartFailed { reason, message } });
     }
     host.slow_engine = None;

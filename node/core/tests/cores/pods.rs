@@ -144,7 +144,7 @@ fn containers_start_in_order_and_restart_alone() {
     assert_eq!(pod.step(), [Start(2)]);
     pod.probe(2, Progress::Hook, None);
     assert_eq!(pod.settle(), []);
-    pod.probe(2, Progress::Ready, Some(Problem::Failed("dead".into())));
+    pod.probe(2, Progress::Ready, Some(Problem::failed("dead".to_owned())));
     assert_eq!(pod.settle(), [Stop(2), Start(3), Start(2)]);
     for index in [0, 2, 3] {
         assert_eq!(pod.exit(index, 0), [Start(index)]);

@@ -24,8 +24,10 @@ fn summarize(effects: Vec<Effect>) -> (Vec<ActionId>, Vec<bool>) {
 
 #[test]
 fn repeated_requests_share_a_pull_and_a_failure_also_ends_the_wait() {
-    let failure =
-        ActionResult::StartFailed { reason: StartFailure::NoSuchImage, message: "gone".to_owned() };
+    let failure = ActionResult::StartFailed {
+        reason: StartFailure::NoSuchImage,
+        message: "gone".to_owned().into(),
+    };
     let request = |ms| {
         let message = Message::FetchImages { service: SERVICE, stamp: Stamp { ms, counter: 0 } };
         Input::Message { from: id(1), message }

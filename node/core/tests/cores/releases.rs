@@ -331,7 +331,7 @@ fn the_progress_names_the_download_of_a_replacement() {
         panic!("no task is starting");
     };
     let (task, text) = (start.task, "large from h1: 5 of 90 MB".to_owned());
-    host.feed(Input::Runtime(RuntimeEvent::Fetching { task, text: text.clone() }));
+    host.feed(Input::Runtime(RuntimeEvent::Fetching { task, progress: text.clone().into() }));
     host.advance(1_000);
     let progress = host.node.progress(SERVICE).unwrap();
     assert_eq!(

@@ -95,7 +95,8 @@ fn a_start_may_take_long_and_unanswered_ones_are_repeated_ever_more_rarely() {
             let RuntimeAction::Start(request) = action else { panic!("{action:?}") };
             tasks.push(request.task);
             let reason = StartFailure::EngineUnavailable;
-            let result = ActionResult::StartFailed { reason, message: "no response".into() };
+            let result =
+                ActionResult::StartFailed { reason, message: "no response".to_owned().into() };
             host.feed(Input::Done { id, result });
         }
         host.advance(1_000);
@@ -117,7 +118,8 @@ fn a_task_whose_share_is_not_mounted_waits_and_says_why() {
             panic!("no start is open");
         };
         tasks.push(request.task);
-        let (reason, message) = (StartFailure::NotMounted, "/mnt/nfs is not mounted".to_owned());
+        let (reason, message) =
+            (StartFailure::NotMounted, "/mnt/nfs is not mounted".to_owned().into());
         host.feed(Input::Done { id, result: ActionResult::StartFailed { reason, message } });
     }
     assert_eq!(tasks, [tasks[0]; 3]);

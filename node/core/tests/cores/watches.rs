@@ -69,7 +69,7 @@ impl Update {
     fn set_first_health(&mut self, health: ContainerHealth) {
         let mut found = self.running(false).remove(0);
         found.state = ContainerState::Running { health };
-        found.detail = Some("its readiness probe fails".to_owned());
+        found.detail = Some("its readiness probe fails".to_owned().into());
         self.host.engine.insert(found.container.clone(), found.clone());
         self.host.feed(Input::Runtime(RuntimeEvent::Container(Box::new(found))));
     }

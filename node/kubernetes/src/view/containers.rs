@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 use shoal_model::io::pod::{ContainerStatus, Exit, ExitKind, PodStatus, RunState};
-use shoal_model::reason::Reason;
+use shoal_model::reason::{Fault, Reason};
 use shoal_model::slot::{TaskState, TaskStatus};
 
 use super::Workload;
@@ -138,9 +138,10 @@ fn terminated(exit: &Exit) -> Value {
 
 fn exit_of_task(status: &TaskStatus) -> Exit {
     let error = status.error.clone().unwrap_or_default();
+    let is_out_of_memory = matches!(error.root_cause(), Reason::Failed(Fault::OutOfMemory { .. }));
     Exit {
         code: status.exit_code.unwrap_or(if status.state == TaskState::Complete { 0 } else { 128 }),
-        kind: if error.reports_out_of_memory() { ExitKind::OutOfMemory } else { ExitKind::Exited },
+        kind: if is_out_of_memory { ExitKind::OutOfMemory } else { ExitKind::Exited },
         started: status.created,
         finished: status.since,
         message: error.to_string(),
@@ -176,7 +177,12 @@ fn waiting_reason(replica: &Replica) -> Option<&'static str> {
         Stage::BackingOff if problem == Some(Meaning::Unhealthy) || !never_ran => {
             Some("CrashLoopBackOff")
         }
-        Stage::BackingOff if replica.problem.is_some_and(Reason::reports_failed_pull) => {
+        Stage::BackingOff
+            if matches!(
+                replica.problem.map(Reason::root_cause),
+                Some(Reason::Failed(Fault::NoSuchImage { .. }))
+            ) =>
+        {
             Some("ImagePullBackOff")
         }
         Stage::BackingOff

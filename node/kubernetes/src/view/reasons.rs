@@ -39,14 +39,8 @@ pub(super) fn meaning(reason: &Reason) -> Meaning<'_> {
         | Reason::Unready(Unready::ReadinessProbe { .. }) => Meaning::ProbeNotPassed,
         Reason::Remark(Remark::UnreadyReplacement { reason: cause })
         | Reason::Failed(Fault::FailedWatch { cause })
+        | Reason::OfContainer { reason: cause, .. }
             if meaning(cause) == Meaning::ProbeNotPassed =>
-        {
-            Meaning::ProbeNotPassed
-        }
-        Reason::Other(_)
-            if reason
-                .of_container()
-                .is_some_and(|own| meaning(&own) == Meaning::ProbeNotPassed) =>
         {
             Meaning::ProbeNotPassed
         }
@@ -65,7 +59,9 @@ pub(super) fn meaning(reason: &Reason) -> Meaning<'_> {
         | Reason::Remark(_)
         | Reason::Stopped(_)
         | Reason::Failed(_)
-        | Reason::Other(_) => Meaning::Unspecific,
+        | Reason::OfContainer { .. }
+        | Reason::Other(_)
+        | Reason::Sentence(_) => Meaning::Unspecific,
     }
 }
 

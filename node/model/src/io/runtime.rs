@@ -14,6 +14,7 @@ use membership::time::{Millis, Wall};
 use crate::io::network::engine::{EngineLocalNetwork, EngineNetwork, ObservedNetwork, TaskNetwork};
 use crate::io::network::subnets::HostSubnets;
 use crate::io::pod::ContainerStatus;
+use crate::reason::Reason;
 use crate::slot::{Epoch, PortStatus, Slot, TemplateId};
 use crate::spec::files::TaskFiles;
 use crate::spec::registry_auth::RegistryAuth;
@@ -187,7 +188,7 @@ pub struct ObservedContainer {
     pub created: Wall,
     pub state: ContainerState,
     /// Why the task is unready, is unhealthy or has exited, if its main container does not show that.
-    pub detail: Option<String>,
+    pub detail: Option<Reason>,
     /// The result of its latest health check, if that has failed. It is as private as the task's log.
     pub check_output: Option<String>,
     /// Whether it passes its [primary probe](crate::lifecycle::primary).
@@ -264,7 +265,7 @@ pub enum ActionResult {
     Started(Box<ObservedContainer>),
     StartFailed {
         reason: StartFailure,
-        message: String,
+        message: Reason,
     },
     Stopped,
     /// The container may still be running.
@@ -330,8 +331,8 @@ pub enum RuntimeEvent {
     DiskFull(bool),
     /// The subnets and routes of this host, including those of its engine, at the start and after each change.
     Subnets(HostSubnets),
-    /// Progress of a task's image download, as a message with the source and amount.
-    Fetching { task: TaskId, text: String },
+    /// Progress of a task's image download: its source and amount, or what it waits for.
+    Fetching { task: TaskId, progress: Reason },
     /// All tasks that have a container which the kernel reports as frozen after its lease has expired.
     Frozen(BTreeSet<TaskId>),
     /// A running task could not be frozen if its lease expired, for this reason.

@@ -9,6 +9,7 @@ use membership::id::{NodeId, TaskId};
 use membership::time::{Instant, Millis};
 use serde::{Deserialize, Serialize};
 
+use crate::reason::Reason;
 use crate::spec::volume_policy::VolumePolicy;
 
 /// A point in a volume's history: the epoch of a writer's term, and a round that rises within it. Epoch 0 is data from before the
@@ -274,7 +275,7 @@ pub enum VolumeReport {
         at: Instant,
     },
     /// Why the data for a term is not here yet.
-    Waiting { volume: String, epoch: u64, reason: String },
+    Waiting { volume: String, epoch: u64, reason: Reason },
     /// These standby copies are in sync.
     Copied { volume: String, epoch: u64, to: BTreeSet<NodeId> },
     /// Every standby that is in sync has a copy of the volumes that have joined the bundle empty.

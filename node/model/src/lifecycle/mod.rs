@@ -15,21 +15,21 @@ use crate::reason::Reason;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Problem {
     /// The task keeps running.
-    Unready(String),
+    Unready(Reason),
     /// The task must be replaced.
-    Failed(String),
+    Failed(Reason),
 }
 
 impl Problem {
     pub fn unready(reason: impl Into<Reason>) -> Self {
-        Self::Unready(reason.into().to_string())
+        Self::Unready(reason.into())
     }
 
     pub fn failed(reason: impl Into<Reason>) -> Self {
-        Self::Failed(reason.into().to_string())
+        Self::Failed(reason.into())
     }
 
-    pub fn reason(&self) -> &str {
+    pub fn reason(&self) -> &Reason {
         let (Self::Unready(reason) | Self::Failed(reason)) = self;
         reason
     }

@@ -317,7 +317,8 @@ mod tests {
     fn a_wait_for_a_port_is_not_called_a_probe() {
         let labels = [("probe.start", "tcp://:80"), ("probe.start.failures", "100000")];
         let mut prober = prober(&labels, Progress::Hook);
-        let waiting = Problem::Unready("waiting for port 80 to accept connections".into());
+        let waiting =
+            Problem::unready(Wait::Other { subject: "port 80 to accept connections".into() });
         assert_eq!(prober.problem(), Some(&waiting));
         run(&mut prober, 10_000, failing(Check::Startup));
         assert_eq!(prober.problem(), Some(&waiting));
@@ -331,14 +332,14 @@ mod tests {
         run(&mut prober, 3_600_000, failing(Check::Readiness));
         assert_eq!(
             prober.problem(),
-            Some(&Problem::Unready("its readiness probe fails: no".into()))
+            Some(&Problem::unready(Unready::ReadinessProbe { result: "no".into() }))
         );
         run(&mut prober, 3_610_000, failing(Check::Liveness));
         assert_eq!(prober.problem(), None);
         run(&mut prober, u64::MAX, failing(Check::Liveness));
         assert_eq!(
             prober.problem(),
-            Some(&Problem::Failed("its liveness probe failed: no".into()))
+            Some(&Problem::failed(Fault::LivenessProbe { result: "no".into() }))
         );
     }
 

@@ -24,6 +24,7 @@ impl Reason {
             .or_else(|| Remark::decode(text).map(Self::Remark))
             .or_else(|| Fault::decode(text).map(Self::Failed))
             .or_else(|| Unready::decode(text).map(Self::Unready))
+            .or_else(|| Self::decode_of_container(text))
             .unwrap_or_else(|| Self::Other(text.to_owned()))
     }
 
@@ -42,30 +43,13 @@ impl Reason {
         [Some(line), after_state, aside].into_iter().flatten().map(Self::decode)
     }
 
-    /// The reason in a sentence of the form `container NAME: REASON`, with which a pod's supervisor names one of its containers.
-    pub fn of_container(&self) -> Option<Self> {
-        let Self::Other(text) = self else { return None };
-        let named = text.strip_prefix("container ").or_else(|| text.strip_prefix("sidecar "))?;
-        let (name, reason) = named.split_once(": ")?;
-        let reason = Self::decode(reason);
-        (!name.contains(' ') && !matches!(reason, Self::Other(_))).then_some(reason)
-    }
-
-    /// Whether a container was killed for lack of memory. The engine and a pod's supervisor report that within free text.
-    pub fn reports_out_of_memory(&self) -> bool {
-        self.to_string().contains("out of memory")
-    }
-
-    /// Whether an image could not be fetched. The runtime passes on the words of the engine or the registry.
-    pub fn reports_failed_pull(&self) -> bool {
-        let text = self.to_string().to_lowercase();
-        text.contains("no such image") || text.contains("pull")
-    }
-}
-
-impl<'de> Deserialize<'de> for Reason {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self::decode(&String::deserialize(deserializer)?))
+    fn decode_of_container(text: &str) -> Option<Self> {
+        let (container, reason) = text.split_once(": ")?;
+        let (noun, name) = container.rsplit_once(' ')?;
+        if name.is_empty() || !["container", "init container", "sidecar"].contains(&noun) {
+            return None;
+        }
+        Some(Self::OfContainer { container: container.to_owned(), reason: Detail::read(reason)? })
     }
 }
 

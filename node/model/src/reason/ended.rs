@@ -35,7 +35,7 @@ sentences! {
             "preempted by {replica} (priority {priority} over {own})";
         PreemptedByShare { replica: String } = "preemption",
             "preempted by {replica}, because it ran beyond the fair share of its namespace";
-        /// What is left of either sentence if its end was cut off to fit into a fact.
+        /// What is left of either sentence if its end was cut off.
         Preempted { replica: String } = "preemption", "preempted by {replica}";
 
         Rebalanced = "moved", "moved to another host to rebalance the load";

@@ -1,12 +1,13 @@
 //! Why a task waits or has ended, and why a host is in its state.
 //!
-//! Code matches on these types, never on their wording. A reason is stored and sent as its sentence, because older members
-//! recognise some sentences by their words. **A released sentence must therefore not change.** Only [`decode`] reads them.
+//! A reason is a value from where it arises to where it is shown, and code never matches on its wording. Peers get it in its
+//! [`encoding`]. Records keep only its sentence, which [`stored`] reads back. **A released sentence must therefore not change.**
 //!
 //! Each sentence of a task also has a *kind*: a stable name for scripts, which related sentences share. The manual's page of
 //! messages lists the kinds.
 
 pub mod decode;
+pub mod encoding;
 mod ended;
 mod hosts;
 mod refusal;
@@ -22,11 +23,12 @@ pub use ended::{Fault, Stop};
 pub use hosts::{MemberReason, ProvisionReason};
 pub use refusal::{Refusal, RefusalCause, Refusals};
 pub use running::{Activity, Remark, Unready};
-use serde::{Serialize, Serializer};
+use sentences::Texts;
+use serde::{Deserialize, Serialize};
 pub use waiting::{Obstacle, Wait};
 
 /// The status message or the error of a task.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
     Activity(Activity),
     Waiting(Wait),
@@ -35,8 +37,16 @@ pub enum Reason {
     Remark(Remark),
     Stopped(Stop),
     Failed(Fault),
-    /// Text that this version does not know, such as an error of the engine or a sentence of a newer member.
+    /// The reason of one of a pod's containers, which is named as in `sidecar proxy`.
+    OfContainer {
+        container: String,
+        reason: Box<Self>,
+    },
+    /// Free text, such as an error of the engine.
     Other(String),
+    /// A reason that is about to be written as its sentence. It is read back as one of the other variants.
+    #[serde(skip)]
+    Sentence(String),
 }
 
 impl Reason {
@@ -50,12 +60,38 @@ impl Reason {
             Self::Remark(remark) => remark.kind(),
             Self::Stopped(stop) => stop.kind(),
             Self::Failed(fault) => fault.kind(),
-            Self::Other(_) => self.of_container().map_or("other", |reason| reason.kind()),
+            Self::OfContainer { reason, .. } => reason.kind(),
+            Self::Other(_) | Self::Sentence(_) => "other",
         }
     }
 
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Other(text) if text.is_empty())
+    }
+
+    /// The innermost reason, if this one only says which container or task it concerns, or when it was noticed.
+    pub fn root_cause(&self) -> &Self {
+        match self {
+            Self::OfContainer { reason, .. }
+            | Self::Remark(Remark::UnreadyReplacement { reason })
+            | Self::Failed(Fault::FailedWatch { cause: reason }) => reason.root_cause(),
+            _ => self,
+        }
+    }
+
+    /// All texts among its details. They may be shortened without changing what the reason means.
+    pub fn texts_mut(&mut self) -> Vec<&mut String> {
+        match self {
+            Self::Activity(activity) => activity.texts_mut(),
+            Self::Waiting(wait) => wait.texts_mut(),
+            Self::Blocked(obstacle) => obstacle.texts_mut(),
+            Self::Unready(unready) => unready.texts_mut(),
+            Self::Remark(remark) => remark.texts_mut(),
+            Self::Stopped(stop) => stop.texts_mut(),
+            Self::Failed(fault) => fault.texts_mut(),
+            Self::OfContainer { reason, .. } => Self::texts_mut(reason),
+            Self::Other(text) | Self::Sentence(text) => vec![text],
+        }
     }
 
     /// Whether an update stands still until an operator promotes its canary.
@@ -95,7 +131,8 @@ impl fmt::Display for Reason {
             Self::Remark(remark) => remark.fmt(f),
             Self::Stopped(stop) => stop.fmt(f),
             Self::Failed(fault) => fault.fmt(f),
-            Self::Other(text) => f.write_str(text),
+            Self::OfContainer { container, reason } => write!(f, "{container}: {reason}"),
+            Self::Other(text) | Self::Sentence(text) => f.write_str(text),
         }
     }
 }
@@ -104,25 +141,6 @@ impl fmt::Display for Reason {
 impl fmt::Debug for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.to_string(), f)
-    }
-}
-
-/// Compares the sentences, so that a reason equals the copy that a peer has decoded, whatever its details contain.
-impl PartialEq for Reason {
-    fn eq(&self, other: &Self) -> bool {
-        match (self, other) {
-            // Most tasks have one of these, and their sentences are unambiguous.
-            (Self::Activity(one), Self::Activity(other)) => one == other,
-            _ => self.to_string().eq(&other.to_string()),
-        }
-    }
-}
-
-impl Eq for Reason {}
-
-impl Serialize for Reason {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.to_string())
     }
 }
 
@@ -143,5 +161,6 @@ convert_groups!(
     Unready(Unready),
     Remark(Remark),
     Stopped(Stop),
-    Failed(Fault)
+    Failed(Fault),
+    Other(String)
 );

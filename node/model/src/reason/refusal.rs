@@ -2,14 +2,16 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 /// Why a host cannot take a replica. It continues a sentence about that host.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
     pub text: String,
     pub cause: RefusalCause,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefusalCause {
     Cpu,
     Memory,
@@ -19,7 +21,7 @@ pub enum RefusalCause {
 }
 
 /// Why no host can take a replica. If hosts lack both CPU and memory, the cause is CPU.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusals(pub Refusal);
 
 impl Refusal {

@@ -68,7 +68,7 @@ sentences! {
             "volume {volume} continues as it was up to {span} before {writer} was lost";
         LostWriterOfUnknownAge { volume: String, writer: String } = "lost-writes",
             "volume {volume} continues from a copy of unknown age, because {writer} was lost";
-        /// Any other sentence about a volume, such as one of the above whose end was cut off to fit into a fact.
+        /// Any other sentence about a volume, such as one of the above whose end was cut off.
         Volume { text: String } = "volume", "volume {text}";
     }
 }

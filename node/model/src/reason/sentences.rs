@@ -1,5 +1,7 @@
 //! Defines an enum together with the sentence of each variant.
 
+use super::{Reason, Refusal, Refusals};
+
 /// Each variant has the form `Name { detail: Type } = "kind", "A sentence with its {detail}";`. Either all variants have a
 /// kind, or none.
 ///
@@ -15,6 +17,7 @@ macro_rules! sentences {
     ) => {
         sentences! {
             $(#[$doc])*
+            #[derive(serde::Serialize, serde::Deserialize)]
             pub enum $name {$(
                 $(#[$variant_doc])*
                 $variant $({ $($detail: $type),+ })? = $sentence;
@@ -26,6 +29,16 @@ macro_rules! sentences {
                 match self {
                     $(Self::$variant $({ $($detail: _),+ })? => $kind,)+
                 }
+            }
+        }
+
+        impl super::sentences::Texts for $name {
+            fn texts_mut(&mut self) -> Vec<&mut String> {
+                let mut texts = Vec::new();
+                match self {$(
+                    Self::$variant $({ $($detail),+ })? => { $($(texts.extend(super::sentences::Texts::texts_mut($detail));)+)? }
+                )+}
+                texts
             }
         }
     };
@@ -66,3 +79,39 @@ macro_rules! sentences {
 }
 
 pub(super) use sentences;
+
+/// A reason or one of its details.
+pub(super) trait Texts {
+    fn texts_mut(&mut self) -> Vec<&mut String> {
+        Vec::new()
+    }
+}
+
+impl Texts for i32 {}
+impl Texts for u32 {}
+impl Texts for u64 {}
+impl Texts for usize {}
+
+impl Texts for String {
+    fn texts_mut(&mut self) -> Vec<&mut String> {
+        vec![self]
+    }
+}
+
+impl Texts for Refusal {
+    fn texts_mut(&mut self) -> Vec<&mut String> {
+        vec![&mut self.text]
+    }
+}
+
+impl Texts for Refusals {
+    fn texts_mut(&mut self) -> Vec<&mut String> {
+        self.0.texts_mut()
+    }
+}
+
+impl Texts for Box<Reason> {
+    fn texts_mut(&mut self) -> Vec<&mut String> {
+        Reason::texts_mut(self)
+    }
+}

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::decode::{Details, Sentences};
 use super::*;
-use crate::slot::short_reason;
+use crate::slot::{MAX_TEXT_BYTES, short_reason};
 
 const RELEASED: &str = include_str!("released.txt");
 
@@ -40,6 +40,8 @@ fn check_group<T: Sentences + PartialEq + Debug + Into<Reason>>(section: &str) {
         let (written, read) = (variant.into(), Reason::decode(sentence));
         assert_eq!(std::mem::discriminant(&read), std::mem::discriminant(&written), "{sentence}");
         assert_eq!(read.kind(), kind, "{sentence}");
+        assert_eq!(sent(&written), written);
+        assert_eq!(sent(&Reason::Sentence(sentence.to_owned())), written);
     }
 }
 
@@ -52,7 +54,6 @@ fn released_sentences_keep_their_words_and_kinds() {
     check_group::<Remark>("Remark");
     check_group::<Stop>("Stop");
     check_group::<Fault>("Fault");
-    check_section::<MemberReason>("MemberReason");
     check_section::<ProvisionReason>("ProvisionReason");
 }
 
@@ -130,7 +131,11 @@ fn decisions_survive_truncation() {
     let exit = "x".repeat(1_000);
     let looping = short_reason(Unready::SidecarCrashLoop { exit });
     assert!(matches!(looping, Reason::Unready(Unready::SidecarCrashLoop { .. })));
-    // A large fact keeps only the first 40 bytes of each text.
+    assert!(looping.to_string().len() <= MAX_TEXT_BYTES);
+    let (volume, error) = ("v".repeat(60), "e".repeat(1_000));
+    let long = short_reason(Obstacle::FailoverForbidden { volume: volume.clone(), reason: error });
+    assert!(long.to_string().ends_with(&format!("force-promote {volume} on this host")));
+    // A large fact for 0.7.0 keeps only the first 40 bytes of each sentence.
     let cut = |reason: Reason| Reason::decode(&reason.to_string()[..40]);
     let preempted = cut(Stop::PreemptedByShare { replica: "web.1".into() }.into());
     assert!(preempted.preemptor().is_some());
@@ -155,13 +160,39 @@ fn a_line_of_progress_quotes_its_reason() {
     }
 }
 
-#[derive(Serialize, Deserialize)]
-struct Fact<T>(T);
+#[test]
+fn free_text_stays_free_text_and_an_unknown_variant_is_shown() {
+    let text = Reason::Other("this node has no overlay networks".to_owned());
+    assert_eq!(sent(&text), text);
+    let deep = format!("{}1", r#"{"Failed":{"Unhealthy":{"cause":"#.repeat(1_000));
+    for unknown in [r#"{"Blocked":"Newer"}"#.to_owned(), deep] {
+        assert_eq!(sent(&Reason::Sentence(unknown.clone())), Reason::Other(unknown));
+    }
+}
 
-impl<T: Serialize + serde::de::DeserializeOwned> Versioned for Fact<T> {
+#[test]
+fn the_encoding_has_its_golden_bytes() {
+    let encode = |reason| wire::encode(&Fact(reason)).unwrap();
+    assert_eq!(
+        encode(Fault::Exited { code: 1 }.into()),
+        b"t\x01\x20{\"Failed\":{\"Exited\":{\"code\":1}}}"
+    );
+    assert_eq!(encode(Reason::Sentence("started".to_owned())), b"t\x01\x07started");
+    assert_eq!(encode(Reason::default()), b"t\x01\0");
+}
+
+#[derive(Serialize, Deserialize)]
+struct Fact(#[serde(with = "super::encoding")] Reason);
+
+impl Versioned for Fact {
     const TAG: u8 = b't';
     const VERSION: u8 = 1;
     const LIMIT: usize = 1 << 16;
+}
+
+/// What a peer reads.
+fn sent(reason: &Reason) -> Reason {
+    wire::decode::<Fact>(&wire::encode(&Fact(reason.clone())).unwrap()).unwrap().0
 }
 
 /// Released sentences, their beginnings and their ends, mixed with arbitrary text.
@@ -192,12 +223,11 @@ proptest! {
         prop_assert_eq!(&reason.to_string(), &text);
         prop_assert_eq!(format!("{reason:?}"), format!("{text:?}"));
 
-        let bytes = wire::encode(&Fact(text.clone())).unwrap();
-        prop_assert_eq!(&wire::encode(&wire::decode::<Fact<Reason>>(&bytes).unwrap()).unwrap(), &bytes);
+        prop_assert_eq!(&sent(&reason), &reason);
+        prop_assert_eq!(&sent(&Reason::Sentence(text.clone())), &reason);
 
         let json = serde_json::to_string(&text).unwrap();
         let stored: ProvisionReason = serde_json::from_str(&json).unwrap();
         prop_assert_eq!(&serde_json::to_string(&stored).unwrap(), &json);
-        prop_assert_eq!(&serde_json::to_string(&reason).unwrap(), &json);
     }
 }

@@ -91,6 +91,28 @@ sentences! {
             "volume {volume} waits for {host}, which may still be writing it. If that host is off, start from the standby copy with `shoal volume force-promote {volume} --node {standby}`";
         DivergedCopies { hosts: usize, volume: String } = "volume",
             "{hosts} hosts have different data in volume {volume}. Run shoal volume force-promote {volume} on the host with the right data; the others become conflict copies";
+        ExternalVolume { volume: String } = "volume",
+            "volume {volume}: the volume has mount options or another driver, so its data is not in its own directory and cannot be replicated";
+        MemberDataUnavailable { volume: String, problem: String } = "volume",
+            "volume {volume} {problem}. To start this member empty, use shoal service replace";
+        SilentSuccessor { volume: String } = "volume",
+            "volume {volume} was sent to a host that does not respond, and that may have newer data. To start anyway, run shoal volume force-promote {volume} on this host";
+        PossibleSuccessor { volume: String } = "volume",
+            "another host may have taken volume {volume} over";
+        OutdatedCopy { volume: String } = "volume",
+            "only an outdated copy of volume {volume} is reachable: waiting for its writer or a standby. To use it anyway, run shoal volume force-promote {volume} on this host";
+        FailoverForbidden { volume: String, reason: String } = "volume",
+            "volume {volume} waits for the host that wrote it: {reason}. To use the copy, run shoal volume force-promote {volume} on this host";
+        DamagedCopy { volume: String } = "volume",
+            "the copy of volume {volume} on this host is damaged, and no reachable host has an intact one. To use it anyway, run shoal volume force-promote {volume} on this host";
+        MissingVolume { volume: String } = "volume",
+            "volume {volume} is missing on the host that wrote it, and no reachable host has a copy. Check its disk, then use shoal volume restore or import, or start empty with shoal volume force-promote {volume}";
+        ChangedCopy { volume: String } = "volume",
+            "the copy of volume {volume} was changed on this host, and its writer is unreachable. To use it anyway, run shoal volume force-promote {volume} on this host";
+        NoValidCopy { volume: String } = "volume",
+            "no reachable host has a valid copy of volume {volume}: waiting for the host that wrote it";
+        CopyOfUnknownAge { volume: String } = "volume",
+            "this host's copy of volume {volume} may be stale: waiting up to five minutes for the host that wrote it. To use the copy now, run shoal volume force-promote {volume} on this host";
         PossibleWriter { volume: String } = "volume", "until it is certain that no other task writes volume {volume}";
         VolumeNotOpen { volume: String } = "volume", "until volume {volume} is ready on this host";
         OwnerNotRunning { volume: String, owner: String } = "volume",

@@ -72,10 +72,10 @@ impl Bundle {
         {
             // The timeouts for the other hosts must not expire before they have been asked.
             promotion.since = context.now.at;
-            return self.wait(promotion, Some(writer.describe()), RETRY, context);
+            return self.wait(promotion, Some(writer.describe().into()), RETRY, context);
         }
         if let Some(reason) = self.clear_old_data(params, inspection, context) {
-            return self.wait(promotion, Some(reason), QUICK_RETRY, context);
+            return self.wait(promotion, Some(reason.into()), QUICK_RETRY, context);
         }
         match self.choose(promotion, params, inspection, context) {
             Choice::Poll => {
@@ -260,7 +260,7 @@ impl Bundle {
         let may_share = task.is_some() && inspection.has_only_declared_writers();
         if is_standby_copy && inspection.any(|volume| volume.in_use) && !may_share {
             let (writer, volume) = (inspection.name_writer(), self.name());
-            let reason = format!("{writer} on this host is writing volume {volume}");
+            let reason = format!("{writer} on this host is writing volume {volume}").into();
             return self.wait(promotion, Some(reason), FETCH_INTERVAL, context);
         }
         // The final round comes first, so that nothing is lost if the source shuts down during the comparison.

@@ -41,7 +41,7 @@ fn a_copy_does_not_replace_a_writer_that_was_removed() {
     assert!(matches!(choose(&promotion, false, false), Choice::Start { .. }));
     let choice = choose(&promotion, false, true);
     assert!(
-        matches!(&choice, Choice::Wait(reason) if reason.contains("service replace")),
+        matches!(&choice, Choice::Wait(reason) if reason.to_string().contains("service replace")),
         "{choice:?}"
     );
 }

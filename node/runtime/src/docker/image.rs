@@ -14,6 +14,7 @@ use serde_json::Value;
 use shoal_core::images::ImageDigest;
 use shoal_engine::{CallError, PullProgress};
 use shoal_images::{FetchError, FetchOrPull, local_tag};
+use shoal_model::reason::Fault;
 use shoal_model::slot::{MAX_TEXT_BYTES, truncate_middle};
 use shoal_model::spec::registry_auth::RegistryAuth;
 use shoal_model::units::format_size;
@@ -32,7 +33,7 @@ const MAX_TRACKED: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ImageError {
-    /// The image is neither local nor obtainable. The message starts like Docker's own.
+    /// The image is neither local nor obtainable. It has the detail of a [`Fault::NoSuchImage`].
     Missing(String),
     Engine(CallError),
 }
@@ -183,14 +184,14 @@ async fn obtain(
     {
         reason += ". This host has another build: `docker service update --image` selects it";
     }
-    Err(ImageError::Missing(missing_image_message(image, member_error, &reason)))
+    Err(ImageError::Missing(describe_missing_image(image, member_error, &reason)))
 }
 
 /// Maximum length of the member fetch error when it is combined with the registry's error.
 const MAX_MEMBER_ERROR_BYTES: usize = 110;
 
-/// Builds the error for a missing image from the member fetch error, if members were queried, and the registry's error.
-fn missing_image_message(image: &str, members: Option<FetchError>, registry: &str) -> String {
+/// Builds the detail of the error for a missing image from the member fetch error, if members were queried, and the registry's error.
+fn describe_missing_image(image: &str, members: Option<FetchError>, registry: &str) -> String {
     let members = match members {
         Some(FetchError::NotFound) => "no other host has it; its registry: ".to_owned(),
         Some(FetchError::Failed(reason)) => {
@@ -203,8 +204,9 @@ fn missing_image_message(image: &str, members: Option<FetchError>, registry: &st
         Reference { name, tag: Some(tag), .. } => format!("{name}:{tag}"),
         other => other.to_string(),
     };
-    let prefix = format!("No such image: {requested} ({members}");
-    let left = MAX_TEXT_BYTES.saturating_sub(prefix.len() + 1);
+    let prefix = format!(": {requested} ({members}");
+    let used = Fault::NoSuchImage { detail: format!("{prefix})") }.to_string().len();
+    let left = MAX_TEXT_BYTES.saturating_sub(used);
     format!("{prefix}{})", truncate_middle(registry, left))
 }
 
@@ -314,8 +316,9 @@ mod tests {
         let image = format!("team/app:dev@sha256:{}", "0".repeat(64));
         let full = "failed to register layer: Error processing tar file(exit status 1): write /noise: no space left on device";
         let registry = "Get \"https://registry-1.docker.io/v2/\": dial tcp: lookup registry-1.docker.io on 10.255.255.53:53: dial udp 10.255.255.53:53: connect: network is unreachable";
-        let message =
-            missing_image_message(&image, Some(FetchError::Failed(full.to_owned())), registry);
+        let detail =
+            describe_missing_image(&image, Some(FetchError::Failed(full.to_owned())), registry);
+        let message = Fault::NoSuchImage { detail }.to_string();
         assert!(
             message.starts_with("No such image: team/app:dev (failed to register"),
             "{message}"
@@ -325,6 +328,6 @@ mod tests {
             message.ends_with("network is unreachable)") && message.len() <= MAX_TEXT_BYTES,
             "{message}"
         );
-        assert_eq!(missing_image_message("a", None, "denied"), "No such image: a:latest (denied)");
+        assert_eq!(describe_missing_image("a", None, "denied"), ": a:latest (denied)");
     }
 }

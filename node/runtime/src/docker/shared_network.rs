@@ -149,7 +149,7 @@ async fn find_namespace(
     }
     let condition = "provides its network and has no ready replica on this host".to_owned();
     let wait = Wait::Service { service: service.to_owned(), condition };
-    Err(StartError::new(StartFailure::NoNetworkProvider, wait.to_string()))
+    Err(StartError::new(StartFailure::NoNetworkProvider, wait))
 }
 
 /// The ids of this node's running containers that match a label filter.

@@ -15,6 +15,7 @@ use shoal_model::io::runtime::{
     ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeEvent, StartFailure,
     StartTask,
 };
+use shoal_model::reason::{Fault, Reason, Wait};
 use shoal_model::spec::lifecycle::Lifecycle;
 use shoal_model::spec::registry_auth::RegistryAuth;
 use shoal_model::spec::schema::TaskTemplate;
@@ -40,19 +41,19 @@ const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);
 /// A failed start.
 pub(super) struct StartError {
     pub reason: StartFailure,
-    pub message: String,
+    pub message: Reason,
 }
 
 impl StartError {
-    pub(super) fn new(reason: StartFailure, message: impl Into<String>) -> Self {
+    pub(super) fn new(reason: StartFailure, message: impl Into<Reason>) -> Self {
         Self { reason, message: message.into() }
     }
 
     /// Whether the engine says that the container was removed.
     pub(super) fn is_container_removed(&self) -> bool {
         // Other errors quote the task's command or paths, so the position of the text matters.
-        let cause =
-            self.message.split_once(": ").map_or(self.message.as_str(), |(_step, cause)| cause);
+        let Reason::Other(message) = &self.message else { return false };
+        let cause = message.split_once(": ").map_or(message.as_str(), |(_step, cause)| cause);
         ["No such container", "container is marked for removal"]
             .iter()
             .any(|text| cause.starts_with(text))
@@ -164,15 +165,15 @@ async fn inspect_started(shared: &RuntimeState, task: TaskId, container: &str) -
         Ok(Some(found)) => ActionResult::Started(Box::new(found)),
         Ok(None) => ActionResult::StartFailed {
             reason: StartFailure::DidNotStart,
-            message: format!("the container {container} no longer belongs to this node"),
+            message: format!("the container {container} no longer belongs to this node").into(),
         },
         Err(error) if error.is_missing() => ActionResult::StartFailed {
             reason: StartFailure::DidNotStart,
-            message: format!("the container {container} was removed while it started"),
+            message: format!("the container {container} was removed while it started").into(),
         },
         Err(error) => ActionResult::StartFailed {
             reason: StartFailure::EngineUnavailable,
-            message: format!("{container} was started but cannot be inspected: {error}"),
+            message: format!("{container} was started but cannot be inspected: {error}").into(),
         },
     }
 }
@@ -460,7 +461,9 @@ pub(super) async fn fetch_all(
 
 pub(super) fn not_fetched(error: ImageError) -> StartError {
     match error {
-        ImageError::Missing(message) => StartError::new(StartFailure::NoSuchImage, message),
+        ImageError::Missing(detail) => {
+            StartError::new(StartFailure::NoSuchImage, Fault::NoSuchImage { detail })
+        }
         ImageError::Engine(error) => {
             StartError::from_call("fetching the image failed", StartFailure::NoSuchImage, error)
         }
@@ -486,19 +489,20 @@ pub(super) async fn fetch(
         let progress = shared.images.get().and_then(|images| images.progress(image));
         let progress = progress.or_else(|| shared.pulls.registry_progress(image));
         has_progressed |= progress.is_some();
+        let wait_for = |subject| Some(Reason::Waiting(Wait::Other { subject }));
         let progress = match progress {
-            Some(text) => Some(format!("{name} from {text}")),
+            Some(text) => Some(Reason::Other(format!("{name} from {text}"))),
             None if has_progressed || began.elapsed() < WAIT_NOTICE_DELAY => None,
-            None if shared.pulls.is_missing(image) => Some(format!(
-                "waiting for {name}: a registry pull is running, or the hosts that have it are busy"
+            None if shared.pulls.is_missing(image) => wait_for(format!(
+                "{name}: a registry pull is running, or the hosts that have it are busy"
             )),
-            None => Some(format!("waiting for the container engine to look up the image {name}")),
+            None => wait_for(format!("the container engine to look up the image {name}")),
         };
-        if let Some(text) = progress.clone()
-            && progress != last_reported
+        if progress != last_reported
+            && let Some(progress) = progress
         {
-            shared.reports.event(RuntimeEvent::Fetching { task, text }).await;
-            last_reported = progress;
+            last_reported = Some(progress.clone());
+            shared.reports.event(RuntimeEvent::Fetching { task, progress }).await;
         }
     }
 }
@@ -559,10 +563,9 @@ async fn discard(
     if let Err(error) = removed {
         tracing::warn!(container, %error, "cannot remove a container that failed to start");
     }
-    let lacks_network = task
-        .networks
-        .iter()
-        .any(|on| error.message.ends_with(&format!("network {} not found", on.network.name)));
+    let lacks_network = task.networks.iter().any(|on| {
+        error.message.to_string().ends_with(&format!("network {} not found", on.network.name))
+    });
     if lacks_network {
         shared.networks.clear_cache().await;
     }

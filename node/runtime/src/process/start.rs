@@ -28,7 +28,10 @@ pub(super) async fn start(shared: &Arc<RuntimeState>, id: ActionId, start: &Star
         Ok(task) => task,
         Err((reason, message)) => {
             shared.files.remove(start.task).await;
-            shared.reports.done(id, ActionResult::StartFailed { reason, message }).await;
+            shared
+                .reports
+                .done(id, ActionResult::StartFailed { reason, message: message.into() })
+                .await;
             return;
         }
     };
@@ -37,7 +40,8 @@ pub(super) async fn start(shared: &Arc<RuntimeState>, id: ActionId, start: &Star
         Some(found) => ActionResult::Started(Box::new(found)),
         None => ActionResult::StartFailed {
             reason: StartFailure::DidNotStart,
-            message: format!("the record of task {} does not belong to this node", start.task),
+            message: format!("the record of task {} does not belong to this node", start.task)
+                .into(),
         },
     };
     shared.reports.done(id, result).await;

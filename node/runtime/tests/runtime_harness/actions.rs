@@ -125,7 +125,7 @@ impl Harness {
     pub(crate) async fn start_fails(&mut self, task: &StartTask) -> (StartFailure, String) {
         let id = self.act(RuntimeAction::Start(Box::new(task.clone())));
         match self.done(id).await {
-            ActionResult::StartFailed { reason, message } => (reason, message),
+            ActionResult::StartFailed { reason, message } => (reason, message.to_string()),
             other => panic!("should have failed: {other:?}"),
         }
     }

@@ -8,6 +8,7 @@ use membership::time::Wall;
 use shoal_model::io::pod::ContainerStatus;
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
 use shoal_model::lifecycle::probing::Outcome;
+use shoal_model::reason::Reason;
 use shoal_model::slot::{Epoch, PortStatus, Slot, SlotId, TemplateId};
 use shoal_model::spec::files::RedactedBytes;
 use shoal_model::spec::schema::TaskTemplate;
@@ -124,7 +125,7 @@ pub struct Container {
     /// Identifies the version that it runs; see [`version_of`].
     pub version: String,
     pub application: Option<Application>,
-    pub(super) detail: Option<String>,
+    pub(super) detail: Option<Reason>,
     pub(super) statuses: Vec<ContainerStatus>,
     /// Whether the fate of the current run of its main container has been decided.
     pub(super) has_exit_drawn: bool,

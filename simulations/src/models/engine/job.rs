@@ -89,9 +89,10 @@ pub(super) fn total_lag(action: &RuntimeAction, behavior: EngineBehavior) -> Spa
 pub(super) fn failure(action: &RuntimeAction, message: &str) -> ActionResult {
     let message = message.to_owned();
     match action {
-        RuntimeAction::Start(_) | RuntimeAction::Prepare { .. } => {
-            ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, message }
-        }
+        RuntimeAction::Start(_) | RuntimeAction::Prepare { .. } => ActionResult::StartFailed {
+            reason: StartFailure::EngineUnavailable,
+            message: message.into(),
+        },
         RuntimeAction::Stop { .. } | RuntimeAction::Remove { .. } => {
             ActionResult::StopFailed { message }
         }

@@ -30,6 +30,7 @@ use shoal_model::io::runtime::{
     StartFailure,
 };
 use shoal_model::lifecycle::probing::Outcome;
+use shoal_model::reason::{Fault, Reason};
 use shoal_model::slot::SlotId;
 use shoal_model::spec::schema::TaskTemplate;
 
@@ -542,8 +543,8 @@ fn missing_image(
     (!behavior.registry && built && !here.contains(image)).then(|| image.to_owned())
 }
 
-fn no_such_image() -> (StartFailure, String) {
-    (StartFailure::NoSuchImage, "No such image".to_owned())
+fn no_such_image() -> (StartFailure, Reason) {
+    (StartFailure::NoSuchImage, Fault::NoSuchImage { detail: String::new() }.into())
 }
 
 const VERSION: &str = "28.0.0-simulated";

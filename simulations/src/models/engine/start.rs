@@ -3,6 +3,7 @@
 use shoal_model::io::runtime::{
     ActionResult, ContainerState, RuntimeEvent, StartFailure, StartTask,
 };
+use shoal_model::reason::Reason;
 use shoal_model::slot::SlotId;
 
 use super::{
@@ -88,11 +89,12 @@ impl Engine {
         start: &StartTask,
         behavior: &ImageBehavior,
         rng: &mut SimRng,
-    ) -> Result<(), (StartFailure, String)> {
+    ) -> Result<(), (StartFailure, Reason)> {
         if self.containers.values().any(|other| other.name == start.name) {
             return Err((
                 StartFailure::DidNotStart,
-                format!("Conflict. The container name \"/{}\" is already in use", start.name),
+                format!("Conflict. The container name \"/{}\" is already in use", start.name)
+                    .into(),
             ));
         }
         let missing = matches!(behavior, ImageBehavior::Missing) && self.behavior.image_faults;
@@ -100,10 +102,13 @@ impl Engine {
             return Err(no_such_image());
         }
         if rng.per_mille(self.behavior.start_fails) {
-            return Err((StartFailure::DidNotStart, "OCI runtime create failed".to_owned()));
+            return Err((StartFailure::DidNotStart, "OCI runtime create failed".to_owned().into()));
         }
         if let Some(address) = self.address_in_use(start) {
-            return Err((StartFailure::DidNotStart, format!("Address already in use: {address}")));
+            return Err((
+                StartFailure::DidNotStart,
+                format!("Address already in use: {address}").into(),
+            ));
         }
         let taken = start.ports.iter().filter(|port| port.published != 0).find(|port| {
             self.containers.values().filter(|other| other.is_running()).any(|other| {
@@ -116,7 +121,7 @@ impl Engine {
         match taken {
             Some(port) => Err((
                 StartFailure::DidNotStart,
-                format!("port {} is already allocated", port.published),
+                format!("port {} is already allocated", port.published).into(),
             )),
             None => Ok(()),
         }

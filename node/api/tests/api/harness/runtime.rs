@@ -12,6 +12,7 @@ use shoal_model::io::runtime::{
     RuntimeEvent, StartTask,
 };
 use shoal_model::io::volumes::{Origin, VolumeAssignments, VolumeReport, VolumeRole};
+use shoal_model::reason::Reason;
 
 pub(crate) struct InstantRuntime {
     /// The health with which new containers start.
@@ -108,7 +109,7 @@ impl InstantRuntime {
     ) -> Input {
         let container = self.containers.entry(host).or_default().get_mut(&task).unwrap();
         container.state = state;
-        container.detail = detail.map(str::to_owned);
+        container.detail = detail.map(Reason::decode);
         Input::Runtime(RuntimeEvent::Container(Box::new(container.clone())))
     }
 

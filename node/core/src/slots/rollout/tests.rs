@@ -11,7 +11,7 @@ use serde_json::json;
 fn task(template: TemplateId, id: u128, error: Option<&str>) -> TaskStatus {
     let state = if error.is_some() { TaskState::Failed } else { TaskState::Running };
     TaskStatus {
-        error: error.map(Reason::decode),
+        error: error.map(|text| Reason::Other(text.to_owned())),
         ..TaskStatus::new(TaskId(id), Slot::Index(1), template, state, Wall(50))
     }
 }

@@ -32,8 +32,8 @@ use super::Problem;
 use super::probing::Progress;
 use crate::io::pod::{ContainerStatus, Exit, ExitKind, RunState};
 use crate::io::runtime::{ContainerState, ObservedContainer};
-use crate::reason::Fault;
-use crate::slot::short_text;
+use crate::reason::{Fault, Reason};
+use crate::slot::{short_reason, short_text};
 use crate::spec::RestartCondition;
 use crate::spec::pod::{PodLayout, Role, Rules, SandboxStart};
 
@@ -79,7 +79,11 @@ struct Tracked {
     /// The start time of the latest run that was observed.
     run: Option<Wall>,
     /// Why that run is being stopped.
-    failed_check: Option<String>,
+    #[serde(with = "crate::reason::encoding::optional")]
+    failed_check: Option<Reason>,
+    /// Why that run is not ready, while it lasts. The status has this as text.
+    #[serde(skip)]
+    problem: Option<Reason>,
     #[serde(skip)]
     restart_at: Option<Instant>,
 }
@@ -101,7 +105,8 @@ impl Tracked {
 struct Outcome {
     code: i32,
     kind: ExitKind,
-    reason: Option<String>,
+    #[serde(with = "crate::reason::encoding::optional")]
+    reason: Option<Reason>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,7 +162,7 @@ impl Supervisor {
     }
 
     /// Ends a pod that the runtime cannot continue. If `kind` is `Interrupted`, a new task follows whatever the restart policy.
-    pub fn abort(&mut self, kind: ExitKind, reason: String) {
+    pub fn abort(&mut self, kind: ExitKind, reason: Reason) {
         self.outcome.get_or_insert(Outcome { code: NOT_STARTED, kind, reason: Some(reason) });
     }
 
@@ -223,13 +228,15 @@ impl Supervisor {
         let mut exit = match observation {
             Observation::Running { since, progress, problem } => {
                 if let Some(Problem::Failed(reason)) = problem {
-                    tracked.failed_check = Some(short_text(reason));
+                    tracked.failed_check = Some(short_reason(reason.clone()));
                 }
-                let unready = problem.as_ref().map(|problem| short_text(problem.reason()));
+                let unready =
+                    problem.as_ref().map(|problem| short_reason(problem.reason().clone()));
+                tracked.problem = tracked.failed_check.clone().or(unready);
                 tracked.status.state = RunState::Running {
                     since: *since,
                     has_started: progress.has_started(),
-                    problem: tracked.failed_check.clone().or(unready),
+                    problem: tracked.problem.as_ref().map(Reason::to_string),
                 };
                 return;
             }
@@ -243,7 +250,7 @@ impl Supervisor {
             }
         };
         if let Some(reason) = tracked.failed_check.take() {
-            (exit.kind, exit.message) = (ExitKind::Unhealthy, reason);
+            (exit.kind, exit.message) = (ExitKind::Unhealthy, reason.to_string());
         }
         self.record_exit(index, exit, is_stopping);
     }
@@ -294,10 +301,15 @@ impl Supervisor {
                 is_complete &= container.role != Role::Regular;
                 continue;
             };
-            // The core has Swarm's words for the exit of a main container.
-            let is_plain = container.is_main()
-                && matches!(exit.kind, ExitKind::Exited | ExitKind::OutOfMemory);
-            let reason = if is_plain { None } else { Some(format!("{container} {exit}")) };
+            let reason = match exit.kind {
+                // The core has Swarm's words for the exit of a main container.
+                ExitKind::Exited | ExitKind::OutOfMemory if container.is_main() => None,
+                ExitKind::OutOfMemory => Some(Reason::OfContainer {
+                    container: container.to_string(),
+                    reason: Box::new(Fault::OutOfMemory { code: exit.code }.into()),
+                }),
+                _ => Some(Reason::Other(format!("{container} {exit}"))),
+            };
             let code = if exit.code == 0 { KILLED } else { exit.code };
             let outcome = Some(Outcome { code, kind: exit.kind, reason });
             match container.role {
@@ -312,7 +324,7 @@ impl Supervisor {
         if is_complete {
             failed_regular.or(Some(Outcome { code: 0, kind: ExitKind::Exited, reason: None }))
         } else if fatal.is_none() && needs_sandbox && !self.has_sandbox {
-            let reason = Some(Fault::SandboxStopped.to_string());
+            let reason = Some(Fault::SandboxStopped.into());
             Some(Outcome { code: KILLED, kind: ExitKind::Interrupted, reason })
         } else {
             fatal

@@ -4,7 +4,7 @@ use super::{CRASH_LOOP_EXITS, KILLED, Outcome, Supervisor};
 use crate::io::pod::{ExitKind, RunState};
 use crate::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
 use crate::lifecycle::Problem;
-use crate::reason::{Unready, Wait};
+use crate::reason::{Reason, Unready, Wait};
 use crate::spec::pod::{Role, Rules};
 
 impl Supervisor {
@@ -46,19 +46,20 @@ impl Supervisor {
         let reason = match &tracked.status.state {
             _ if is_init && Some(index) < self.last_begun() => return None,
             RunState::Finished(_) if is_init => return None,
-            RunState::Finished(exit) => format!("{container} {exit}"),
+            RunState::Finished(exit) => Reason::Other(format!("{container} {exit}")),
             RunState::BackingOff(exit) if is_looping => {
-                Unready::SidecarCrashLoop { exit: format!("{} {exit}", container.name) }.to_string()
+                Unready::SidecarCrashLoop { exit: format!("{} {exit}", container.name) }.into()
             }
             RunState::BackingOff(exit) => {
-                Unready::ContainerRestarting { exit: format!("{container} {exit}") }.to_string()
+                Unready::ContainerRestarting { exit: format!("{container} {exit}") }.into()
             }
-            RunState::Running { problem, .. } if self.fails_task(index) => problem.clone()?,
-            RunState::Running { problem, .. } if !is_init => {
-                format!("{container}: {}", problem.as_ref()?)
-            }
+            RunState::Running { .. } if self.fails_task(index) => tracked.problem.clone()?,
+            RunState::Running { .. } if !is_init => Reason::OfContainer {
+                container: container.to_string(),
+                reason: Box::new(tracked.problem.clone()?),
+            },
             RunState::Waiting | RunState::Running { .. } => {
-                Wait::Other { subject: container.to_string() }.to_string()
+                Wait::Other { subject: container.to_string() }.into()
             }
         };
         let is_fatal = tracked.failed_check.is_some() && self.fails_task(index);

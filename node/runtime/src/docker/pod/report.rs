@@ -11,6 +11,7 @@ use shoal_model::io::pod::{Exit, ExitKind};
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
 use shoal_model::lifecycle::pod::Observation;
 use shoal_model::lifecycle::probing::Progress;
+use shoal_model::reason::{Reason, Unready, Wait};
 use shoal_model::spec::pod::Rules;
 use shoal_system::clock::wall_now;
 
@@ -157,7 +158,13 @@ impl Pod {
         if steps.is_empty() {
             state.obstacle = None;
         } else if let (Some(detail), Some(obstacle)) = (&mut found.detail, &state.obstacle) {
-            *detail = format!("{detail}: {obstacle}");
+            match detail {
+                Reason::Waiting(Wait::Other { subject: text })
+                | Reason::Unready(Unready::SidecarCrashLoop { exit: text }) => {
+                    *text = format!("{text}: {obstacle}");
+                }
+                _ => *detail = Reason::Other(format!("{detail}: {obstacle}")),
+            }
         }
         for step in steps {
             if !state.is_removed && state.steps.insert(step) {

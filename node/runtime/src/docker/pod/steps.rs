@@ -48,7 +48,7 @@ impl Pod {
             }
             let mut result = Box::pin(pod.execute(&shared, &holder, step)).await;
             if let Err(error) = &mut result {
-                tracing::debug!(task = %holder.task, ?step, reason = error.message, "a step of a pod has failed");
+                tracing::debug!(task = %holder.task, ?step, reason = %error.message, "a step of a pod has failed");
                 if error.is_container_removed() {
                     error.reason = StartFailure::EngineUnavailable;
                 }
@@ -71,13 +71,15 @@ impl Pod {
         let is_final = reason != StartFailure::EngineUnavailable;
         let supervisor = &mut state.saved.supervisor;
         match step {
-            PodStep::Start(index) if is_final => supervisor.record_refusal(index, &message, now()),
+            PodStep::Start(index) if is_final => {
+                supervisor.record_refusal(index, &message.to_string(), now())
+            }
             PodStep::StartSandbox if is_final => {
                 let reason =
                     format!("its container has exited, and cannot be restarted: {message}");
-                supervisor.abort(ExitKind::NotStarted, reason);
+                supervisor.abort(ExitKind::NotStarted, reason.into());
             }
-            _ => state.obstacle = Some(message),
+            _ => state.obstacle = Some(message.to_string()),
         }
     }
 
@@ -110,7 +112,7 @@ impl Pod {
     }
 
     async fn start_sandbox(&self, shared: &RuntimeState) -> Result<(), StartError> {
-        let refused = |text| StartError::new(StartFailure::DidNotStart, text);
+        let refused = |text: &str| StartError::new(StartFailure::DidNotStart, text.to_owned());
         let (task, name) = (self.identity.task, sandbox::name(&self.identity.container));
         let _starting = self.starting.lock().await;
         if !self.state().may_start() {
@@ -165,7 +167,7 @@ impl Pod {
             }
             (None, _) => {
                 let reason = format!("{container} cannot be created again");
-                self.state().saved.supervisor.abort(ExitKind::Interrupted, reason);
+                self.state().saved.supervisor.abort(ExitKind::Interrupted, reason.into());
                 return Ok(());
             }
         };
