@@ -185,7 +185,7 @@ impl Keeper {
         let mut all = None;
         let now = now();
         let actions = enforcer.check(now, |container| {
-            // Nodes before protocol 17 send the path of the cgroup.
+            // A path names a cgroup in any hierarchy, so that one machine can test both versions of cgroups.
             let dir = if container.starts_with('/') {
                 Some(container.into())
             } else {

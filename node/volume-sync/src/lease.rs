@@ -25,7 +25,7 @@ use crate::keeper::{FROZEN_LIST, Keeper};
 /// host can get the lease.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 const SOCKET: &str = "leases.sock";
-/// Begins a reply. A keeper from before protocol 17 replies with an empty line, and ignores container ids.
+/// Begins a reply. A keeper outlives an upgrade, and is replaced if it replies in another format.
 const REPLY_TAG: &str = "frozen";
 
 /// The clock of the leases, which all processes of a host share.
@@ -72,25 +72,12 @@ impl LeaseKeeperClient {
     /// Replaces the keeper's full set of leases, whose expiries are on the [`shoal_files::since_boot`] clock. Returns the
     /// containers that lack a lease and are frozen.
     ///
-    /// Returns `None` while a keeper of an older version runs, which enforces leases only for the containers that it
-    /// already knows. It is replaced once no expiry is known to it alone.
-    ///
     /// # Errors
     /// When the process cannot be started or does not respond. Call [`Self::freeze_all`] then.
-    pub fn set_leases(&mut self, leases: &[WriteLease]) -> io::Result<Option<BTreeSet<String>>> {
+    pub fn set_leases(&mut self, leases: &[WriteLease]) -> io::Result<BTreeSet<String>> {
         let request = encode_leases(leases);
-        let lacks_expiry =
-            |lease: &WriteLease| lease.until.is_none() && !lease.containers.is_empty();
-        let frozen = match self.send(&request) {
-            Ok(None) if leases.iter().any(lacks_expiry) => None,
-            Ok(None) => {
-                self.kill_keeper();
-                self.start_and_send(&request)?
-            }
-            Ok(frozen) => frozen,
-            // The keeper was killed, or was never started.
-            Err(_) => self.start_and_send(&request)?,
-        };
+        // The keeper may have been killed, or never started.
+        let frozen = self.send(&request).or_else(|_| self.start_and_send(&request))?;
         if let Some(fallback) = &mut self.fallback {
             fallback.update(leases.to_vec());
             if !fallback.has_frozen() {
@@ -119,7 +106,7 @@ impl LeaseKeeperClient {
         }
     }
 
-    fn start_and_send(&mut self, request: &[u8]) -> io::Result<Option<BTreeSet<String>>> {
+    fn start_and_send(&mut self, request: &[u8]) -> io::Result<BTreeSet<String>> {
         let mut started = self.start()?;
         let until = Instant::now() + TIMEOUT;
         loop {
@@ -146,7 +133,7 @@ impl LeaseKeeperClient {
         Ok(thread::spawn(move || started.wait().is_ok_and(|status| status.success())))
     }
 
-    fn send(&mut self, request: &[u8]) -> io::Result<Option<BTreeSet<String>>> {
+    fn send(&mut self, request: &[u8]) -> io::Result<BTreeSet<String>> {
         let connection = match self.connection.take() {
             Some(connection) => connection,
             None => connect(&self.dir)?,
@@ -157,7 +144,10 @@ impl LeaseKeeperClient {
             .write_all(request)
             .and_then(|()| BufReader::new(&*connection).read_line(&mut reply));
         match read {
-            Ok(1..) => Ok(decode_reply(&reply)),
+            Ok(1..) => decode_reply(&reply).ok_or_else(|| {
+                self.kill_keeper();
+                io::Error::other("the lease keeper's reply has an unknown format")
+            }),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.kill_keeper();
                 Err(io::ErrorKind::TimedOut.into())
@@ -243,7 +233,7 @@ mod tests {
             containers: containers.iter().map(|id| (*id).to_owned()).collect(),
         };
         let all = [
-            lease("db", Some(BootInstant(7)), false, &["/sys/fs/cgroup/a b", "c"]),
+            lease("db", Some(BootInstant(7)), false, &["a", "b"]),
             lease("unknown", None, true, &[]),
         ];
         let request = encode_leases(&all);

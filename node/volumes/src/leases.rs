@@ -121,8 +121,7 @@ fn send_leases(keeper: &mut LeaseKeeperClient, leases: &[WriteLease]) -> KeeperR
         return KeeperResponse::default();
     }
     match keeper.set_leases(leases) {
-        Ok(Some(frozen)) => KeeperResponse { is_enforced: true, frozen, problem: None },
-        Ok(None) => KeeperResponse::default(),
+        Ok(frozen) => KeeperResponse { is_enforced: true, frozen, problem: None },
         Err(error) => KeeperResponse {
             is_enforced: false,
             frozen: keeper.freeze_all(leases),

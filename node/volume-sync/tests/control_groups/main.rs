@@ -190,7 +190,7 @@ fn a_round_and_the_keeper_do_not_end_each_others_freeze() {
         let mut client = keeper(dir);
         let round = freezer.freeze(&[one.path()], LONG).unwrap();
         let frozen = client.set_leases(&leases(&[&one], Some(Duration::ZERO), false)).unwrap();
-        assert_eq!(frozen, Some([one.container()].into()));
+        assert_eq!(frozen, [one.container()].into());
         assert!(round.thaw());
         assert!(one.is_frozen(), "the end of the round thawed a fenced writer");
 
