@@ -28,10 +28,7 @@ use super::{Anchor, AssignmentWatch, SharedStatus, blocking, disk_space, failure
 /// Internal label: Marks a volume that was created as a standby copy.
 const COPY_LABEL: &str = "shoal.copy";
 /// Internal label: Marks a conflict copy. Its value is `partial` if the copy has only the files that differed.
-const CONFLICT_LABEL: &str = "shoal.conflict-copy";
-/// The released name of that label. shoal sets both on a whole copy and looks for this one: labels are immutable, so
-/// volumes that an older version created have no other.
-const RELEASED_CONFLICT_LABEL: &str = "shoal.kept";
+pub(super) const CONFLICT_LABEL: &str = "shoal.conflict-copy";
 /// Separates a volume's name from the time in the name of its conflict copy.
 const CONFLICT_INFIX: &str = ".kept-";
 /// The file next to a conflict copy's data that holds its retained time in milliseconds.
@@ -473,9 +470,7 @@ impl LocalVolumes {
 
     pub(super) async fn find_conflicts(&self) -> Result<Vec<(String, String)>, JobFailure> {
         drop(self.disks.listing.lock().await);
-        let mut all = self.engine.labelled(RELEASED_CONFLICT_LABEL).await?;
-        let labelled = self.engine.labelled(CONFLICT_LABEL).await?;
-        all.extend(labelled.into_iter().filter(|(name, _)| is_partial_copy(name)));
+        let all = crate::stored::list_conflict_volumes(&self.engine).await?;
         blocking(move || {
             let listed = all.into_iter().filter(|(_, volume)| {
                 ConflictCopyDir::at(&volume.data, &volume.metadata).is_listed()
@@ -503,13 +498,11 @@ async fn create_conflict_volume(
     volume: &str,
     extent: Extent,
 ) -> Result<(String, VolumeDirs), String> {
-    let (infix, labels) = match extent {
-        Extent::Whole => {
-            (CONFLICT_INFIX, json!({ CONFLICT_LABEL: "", RELEASED_CONFLICT_LABEL: "" }))
-        }
-        // A release that does not know partial copies must not find this one, because it would promote it.
+    let (infix, mut labels) = match extent {
+        Extent::Whole => (CONFLICT_INFIX, json!({ CONFLICT_LABEL: "" })),
         Extent::Partial => (PARTIAL_COPY_INFIX, json!({ CONFLICT_LABEL: "partial" })),
     };
+    crate::previous::add_conflict_label(&mut labels, extent);
     let mut seconds = wall_now().0 / 1_000;
     loop {
         let time = rfc3339::from_wall(Wall(seconds * 1_000));

@@ -49,7 +49,7 @@ const NOT_LABELS: [&str; 5] = [
     "shoal.unlock-key",
 ];
 /// Earlier names that are still read from stored data, and that the pages do not teach.
-const STORED_NAMES: [&str; 3] = ["shoal.kept", "shoal.network.apart", "shoal.scale.calm"];
+const STORED_NAMES: [&str; 2] = ["shoal.kept", "shoal.scale.calm"];
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")

@@ -25,9 +25,6 @@ use super::{RuntimeState, confinement};
 use crate::Owner;
 
 /// Internal label: Marks an engine network that is no overlay.
-const STANDARD_LABEL: &str = "shoal.network.local";
-/// The released name of that label. shoal sets both and looks for this one: labels are immutable, so networks that an
-/// older version created have no other.
 pub(super) const ENGINE_LOCAL_LABEL: &str = "shoal.network.apart";
 /// The minor API version of Docker 29.
 const HIDES_CONFIGURED_RANGES: u32 = 52;
@@ -156,7 +153,6 @@ pub fn request(
         (label::NODE.to_owned(), owner.node.to_string()),
         (label::CLUSTER.to_owned(), owner.cluster.to_string()),
         (label::NETWORK.to_owned(), desired.id.to_string()),
-        (STANDARD_LABEL.to_owned(), String::new()),
         (ENGINE_LOCAL_LABEL.to_owned(), String::new()),
     ]));
     Ok(request)
@@ -261,9 +257,7 @@ mod tests {
         assert_eq!(created["Options"], json!({"parent": "eth0"}));
         assert_eq!(created["IPAM"]["Config"][0]["IPRange"], "10.0.0.144/28");
         assert_eq!(created["Labels"][label::NETWORK], NetworkId(5).to_string());
-        for label in ["shoal.network.local", "shoal.network.apart"] {
-            assert_eq!(created["Labels"][label], "", "{label}");
-        }
+        assert_eq!(created["Labels"]["shoal.network.apart"], "");
         assert!(created["ConfigFrom"].is_null() && created["Scope"].is_null(), "{created}");
     }
 }

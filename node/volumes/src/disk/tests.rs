@@ -45,9 +45,22 @@ async fn conflict_copies_of_the_same_second_do_not_replace_each_other() {
 }
 
 #[tokio::test]
+async fn a_conflict_copy_is_listed_once_under_either_label() {
+    let engine = engine_with("both").await;
+    engine.local.keep_as_conflict(&db(), "db").await.unwrap();
+    assert_eq!(engine.local.engine.labelled("shoal.kept").await.unwrap().len(), 1);
+    for (name, label) in [("db.kept-1", "shoal.kept"), ("db.kept-2", CONFLICT_LABEL)] {
+        let copy = engine.local.engine.create(name, json!({ label: "" })).await.unwrap();
+        fs::write(copy.data.join("file"), label).unwrap();
+        ConflictCopyDir::at(&copy.data, &copy.metadata).list().unwrap();
+    }
+    assert_eq!(engine.local.find_conflicts().await.unwrap().len(), 3);
+}
+
+#[tokio::test]
 async fn a_conflict_copy_is_made_again_after_an_interruption_before_the_move() {
     let engine = engine_with("data").await;
-    let labels = json!({ RELEASED_CONFLICT_LABEL: "" });
+    let labels = json!({ CONFLICT_LABEL: "" });
     let empty = engine.local.engine.create("db.kept-1", labels).await.unwrap();
     ConflictCopyDir::at(&empty.data, &empty.metadata).list().unwrap();
     engine.local.unmark(&db(), "db").await.unwrap();
@@ -183,8 +196,6 @@ async fn a_partial_copy_is_listed_and_cannot_replace_the_volume() {
     assert_eq!(names_in(&engine.dirs(&copy).data), ["file"]);
     assert!(engine.local.restore(&db(), "db", &copy).await.is_err());
     assert_eq!(engine.read("db").as_deref(), Some("later data"));
-    let found_by_older_releases = engine.local.engine.labelled(RELEASED_CONFLICT_LABEL).await;
-    assert!(found_by_older_releases.unwrap().is_empty());
 }
 
 #[tokio::test]
