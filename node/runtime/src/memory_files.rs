@@ -477,7 +477,7 @@ async fn run_blocking<T: Send + 'static>(
 
 /// The directories to try below `run`, the preferred one first.
 ///
-/// Tools mount `shoal/` for its socket, so files belong outside of it. They stay inside while tasks that an older version started
+/// Tools mount `shoal/` for its socket, so files belong outside of it. They stay inside while running tasks
 /// have files there, and when shoal runs in a container that shares only that directory with the engine.
 fn run_dir_candidates(run: &Path, owner: Owner) -> [Option<PathBuf>; 2] {
     let (outside, inside) = (run.join("shoal-files"), run.join("shoal/files"));

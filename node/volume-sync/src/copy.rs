@@ -76,7 +76,7 @@ impl Copy {
         Self::open_without_log(root, meta_dir)
     }
 
-    /// Opens the copy as a release without the log does.
+    /// Opens the copy at the position of its files, and leaves its log as it is.
     pub(crate) fn open_without_log(root: &Path, meta_dir: &Path) -> Result<Self, Error> {
         for directory in [root, meta_dir] {
             std::fs::create_dir_all(directory).map_err(Error::file("create", directory))?;

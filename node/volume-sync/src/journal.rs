@@ -6,7 +6,8 @@
 //!
 //! A large plan is stored in several parts. Each after the first ends with "shoalpl+" instead.
 //!
-//! The file's name is its [`Stage`]. Nodes of protocol 8 know only [`Stage::Applying`], write no plan, and ignore one.
+//! The file's name is its [`Stage`]. A stored journal may lack the plan. It is then finished only from [`Stage::Applying`], and leaves the copy
+//! without a seal until the next round.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -91,8 +92,7 @@ impl Versioned for Head {
 /// The facts that recovery needs to commit and seal a round.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Plan {
-    /// The mark that the round starts from. A different mark means that an older release has since modified the
-    /// directory.
+    /// The mark that the round starts from. A different mark means that the copy has changed since.
     pub(crate) from: Option<StoredMark>,
     /// The metadata directories of the bundle's other volumes, so that a volume recovers correctly even when opened
     /// alone.
@@ -159,7 +159,7 @@ impl Journal {
         Ok(Some(Self { position: head.position, stream }))
     }
 
-    /// None in a journal of protocol 8.
+    /// None if the journal ends without one.
     pub(crate) fn plan(&self) -> Result<Option<Plan>, Error> {
         let size = self.stream.get_ref().metadata().map_err(Error::Stream)?.len();
         let Some((mut plan, mut previous)) = self.plan_part(size)? else { return Ok(None) };
@@ -216,7 +216,7 @@ impl Read for Tee<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Copy, Mark};
+    use crate::{Copy, Mark, Original};
 
     #[test]
     fn the_layout_of_a_journal_is_stable() {
@@ -250,6 +250,22 @@ mod tests {
             .unwrap();
         let journal = Journal::open(dir.path(), Stage::Committed).unwrap().unwrap();
         assert!(journal.plan().unwrap() == Some(plan));
+    }
+
+    #[test]
+    fn a_stored_journal_without_a_plan_is_finished() {
+        let dir = tempfile::tempdir().unwrap();
+        let [writer, root, meta_dir] = ["writer", "copy", "beside"].map(|it| dir.path().join(it));
+        fs::create_dir(&writer).and_then(|()| fs::write(writer.join("table"), "rows")).unwrap();
+        Copy::open(&root, &meta_dir).unwrap();
+        let position = Position { epoch: 7, round: 300 };
+        let mut file = File::create(Stage::Applying.path(&meta_dir)).unwrap();
+        write_head(&mut file, position).unwrap();
+        Original::new(&writer).difference(&mut file, None).unwrap();
+
+        assert_eq!(Copy::open(&root, &meta_dir).unwrap().position(), Some(position));
+        assert_eq!(fs::read(root.join("table")).unwrap(), b"rows");
+        assert!(Stage::ALL.iter().all(|stage| !stage.path(&meta_dir).exists()));
     }
 
     #[test]

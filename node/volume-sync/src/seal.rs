@@ -2,8 +2,7 @@
 //!
 //! A fingerprint is the sum of one hash per directory entry, so the entries that a round does not touch can be checked
 //! separately (see [`crate::footprint`]). A seal is the fingerprint at the time the directory became a copy. It is
-//! stored with the mark that it belongs to, and is valid only with that mark, because older releases change marks
-//! without updating seals.
+//! stored with the mark that it belongs to, and is valid only with that mark.
 
 use std::hash::Hasher;
 use std::io;

@@ -39,7 +39,7 @@ pub struct Inspection {
     pub has_skipped: bool,
     /// A hash of all metadata. Any change made after the inspection changes it; reading and rebooting do not.
     pub fingerprint: u64,
-    /// The fingerprint when the directory last became a copy. None for other marks, and for copies made by protocol 8.
+    /// The fingerprint when the directory last became a copy. None for other marks, and if no seal belongs to the mark.
     pub seal: Option<u64>,
     /// Set if the directory is marked as written but still has the files of the copy at this position.
     pub former: Option<Position>,

@@ -41,7 +41,7 @@ pub const LABEL: &str = shoal_wire::containers::ANCHOR_LABEL;
 const CREATED_FOR: &str = "shoal.anchor.created";
 /// Internal label: Marks an anchor whose mounts a tmpfs covers.
 ///
-/// The anchor of an older release lacks it, and is replaced.
+/// An anchor that lacks it is replaced.
 const COVERED: &str = "shoal.anchor.covered";
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 

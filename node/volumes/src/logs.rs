@@ -82,7 +82,7 @@ impl Disks {
         let applying = blocking(move || shoal_volume_sync::apply_logs(&root).map_err(failure));
         let applied = timeout(SHUTDOWN_TIMEOUT, applying).await;
         if let Err(error) = applied.unwrap_or_else(|_| Err("the disk is too slow".into())) {
-            warn!(%error, "cannot apply the logs of all standby copies; the next start does that, but an older release would not");
+            warn!(%error, "cannot apply the logs of all standby copies; the next start does that");
         }
     }
 

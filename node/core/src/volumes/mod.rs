@@ -176,9 +176,8 @@ impl Volumes {
         self.moves.values().map(PlannedMove::expiry).chain(self.leases.wake).min()
     }
 
-    /// Forgets confirmed terms that are already superseded: a later record may arrive after the confirmation, or
-    /// a member of an older version may have confirmed a record that had lost. Returns whether a record of one of the
-    /// volumes is still waiting for the disk.
+    /// Forgets confirmed terms that are already superseded: a later record may arrive after the confirmation. Returns whether a record
+    /// of one of the volumes is still waiting for the disk.
     fn forget_superseded_terms(&mut self, env: &Env, store: &Records, volumes: &[String]) -> bool {
         for volume in volumes {
             let term = env.view.writer_terms().get(volume).map(|term| (term.writer, term.epoch));

@@ -54,7 +54,7 @@ pub struct RoundStats {
     pub is_unwritable: bool,
 }
 
-/// The `rounds` of each volume, in a third frame. Since protocol 17.
+/// The `rounds` of each volume, in a third frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostRounds(BTreeMap<String, RoundStats>);
 
@@ -74,7 +74,7 @@ impl Versioned for HostVolumes {
     const LIMIT: usize = 256 * 1024;
 }
 
-/// The `bytes` and `verified_ms` of each volume. They follow [`HostVolumes`] in a second frame, which protocol 8 neither sends nor reads.
+/// The `bytes` and `verified_ms` of each volume. They follow [`HostVolumes`] in a second frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostDetails(BTreeMap<String, (Option<u64>, Option<u64>)>);
 

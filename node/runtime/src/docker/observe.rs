@@ -381,7 +381,7 @@ async fn listed_state(
     let [summary @ ContainerSummary { id: Some(id), .. }] = listed.as_slice() else {
         return Ok(None);
     };
-    // A release without sandboxes has started it, and its main container was removed while shoal was not running.
+    // The task has no sandbox, and its main container was removed while shoal was not running.
     if auxiliary::main_of(summary.labels.as_ref()).is_some() {
         if let Err(error) = super::stop::delete(shared, id).await {
             tracing::warn!(container = id, %error, "cannot remove a container of a task that no longer exists");

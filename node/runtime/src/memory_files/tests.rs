@@ -149,7 +149,7 @@ fn files_stay_beside_the_socket_only_where_they_must() {
     let first = || run_dir_candidates(run.path(), owner).into_iter().flatten().next().unwrap();
     let (outside, inside) = (run.path().join("shoal-files"), run.path().join("shoal/files"));
     assert_eq!(first(), outside);
-    // A task started by an older version.
+    // A running task has its files there.
     let task = inside.join(owner.node.to_string()).join(TASK.to_string());
     fs::create_dir_all(&task).unwrap();
     assert_eq!(first(), inside);

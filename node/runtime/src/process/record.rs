@@ -34,8 +34,7 @@ pub(super) struct Record {
     /// `None` before the process was started.
     pub(super) process: Option<Process>,
     pub(super) exit: Option<Exit>,
-    /// The start time in Unix milliseconds; `None` in records of earlier versions.
-    #[serde(default)]
+    /// The start time in Unix milliseconds, if the process has started and the time was recorded.
     pub(super) started_ms: Option<u64>,
     /// Whether a stop has begun. A restarted shoal must not count the task as serving.
     #[serde(default)]

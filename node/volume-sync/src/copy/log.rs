@@ -2,12 +2,12 @@
 //!
 //! An ordinary round syncs a journal, the files, a mark and a seal. A small one is instead appended to a log that the
 //! bundle's volumes share, and the logged rounds are later applied together as one ordinary round. Until then the files, marks
-//! and seals describe an earlier position, which is all that a release without the log sees.
+//! and seals describe an earlier position.
 //!
 //! - Only rounds that update existing files in place are logged, because any sequence of those can be replayed from its
 //!   beginning. A round that moves or removes files assumes one starting state.
 //! - A record names the mark and the seal that its batch builds on. The log is *pending* for a volume only while that has both.
-//!   Applying the log therefore also empties it, and so does every other change of the mark, whichever release makes it.
+//!   Applying the log therefore also empties it, and so does every other change of the mark.
 //! - Everything that opens or changes a copy applies a pending log first, and fails if it cannot.
 //! - The file is outside of the volumes, because a sync inside an image writes many times as much. The symbolic link `log` in
 //!   each metadata directory leads to it, so that a volume recovers correctly even when opened alone. A lock on the file
@@ -69,7 +69,7 @@ struct Pending {
     position: Position,
     /// The indices of the members that lack them. One that was removed, or whose image is not mounted, is left out.
     members: Vec<usize>,
-    /// An older release has changed another member without the log, so these must not advance either.
+    /// Another member has changed without the log, so these must not advance either.
     is_stale: bool,
 }
 
@@ -167,7 +167,7 @@ fn apply(log: &LogFile, if_modified: IfModified) -> Result<(), Error> {
     let Some(pending) = find_pending(log)? else { return Ok(()) };
     let (mut copies, position) = (open(&pending.members)?, pending.position);
     if pending.is_stale {
-        return discard(&copies, position, "an older release has changed its bundle");
+        return discard(&copies, position, "another volume of its bundle has changed");
     }
     match round::apply(&mut copies, &|_| u64::MAX, &mut merge(&pending)?.as_slice(), position) {
         Ok(()) => Ok(()),
@@ -221,7 +221,7 @@ fn merge_volume(pending: &Pending, index: usize, writer: &mut BlockWriter) -> Re
     writer.put(&StreamStep::Trailer(Trailer { id, slice: None, verified_ago: None }))
 }
 
-/// Applies all logs in `directory`, so that an older release finds the latest rounds.
+/// Applies all logs in `directory`, so that the files have the latest rounds while shoal is not running.
 ///
 /// # Errors
 /// The first failure. The other logs are applied nevertheless.

@@ -98,7 +98,7 @@ impl Copy {
         let is_applying = || Stage::Applying.path(&self.meta_dir).exists();
         let plan = journal.plan()?.filter(|plan| plan.from == self.stored && !is_applying());
         let Some(plan) = plan else {
-            // An older release has modified the directory since the commit.
+            // The copy has changed since the commit, so the round does not fit it.
             return Stage::Committed.remove(&self.meta_dir);
         };
         self.pending = Some(journal.position);

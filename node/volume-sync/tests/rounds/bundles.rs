@@ -273,10 +273,10 @@ fn a_writer_seals_the_state_that_it_inspected() {
 }
 
 #[test]
-fn seal_is_ignored_after_an_older_release_changes_the_mark() {
+fn a_stored_copy_without_a_seal_gets_one() {
     let mut bundle = VolumeBundle::in_sync(1);
     let Dirs { data, meta_dir } = bundle.remote[0].clone();
-    // As protocol 8 marks its own copy of round 7 in epoch 1.
+    // The mark of a host's own copy of round 7 in epoch 1, to which no seal belongs.
     fs::write(data.join("busy"), "newer").unwrap();
     fs::write(meta_dir.join("mark"), [b'v', 1, 0, 1, 7, 0]).unwrap();
     assert_eq!(bundle.intact(), [None]);

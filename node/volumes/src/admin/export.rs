@@ -527,7 +527,7 @@ impl SnapshotDir {
 
 impl Drop for SnapshotDir {
     fn drop(&mut self) {
-        // This fails for the snapshot of a plain volume. An older shoal may have left one with the second name.
+        // This fails for the snapshot of a plain volume. One that a crash has left on the disk may have either name.
         for data in [self.dirs().data, self.0.join("data")] {
             let _ = btrfs::delete_subvolume(&data);
         }

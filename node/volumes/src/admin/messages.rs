@@ -1,4 +1,4 @@
-//! The peer messages of volume administration, sent as blob calls to members with protocol 16 or later. Append only.
+//! The peer messages of volume administration, sent as blob calls. Append only.
 
 use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};

@@ -109,7 +109,7 @@ impl Cursor {
             return Ok(None);
         }
         *self = Self { offset: self.offset + (len + 12).next_multiple_of(BLOCK) as u64, checksum };
-        // A log of a later version is ignored, as this one is by earlier releases.
+        // A log of a later version is ignored.
         Ok(wire::decode(value).ok())
     }
 }

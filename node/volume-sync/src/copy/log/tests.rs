@@ -253,7 +253,7 @@ fn an_external_change_that_is_undone_loses_no_logged_round() {
 }
 
 #[test]
-fn a_log_is_stale_once_an_older_release_has_changed_any_volume() {
+fn a_log_is_stale_once_any_volume_has_changed_without_it() {
     type Change = fn(&mut Copy);
     let changes: [Change; 3] = [
         |copy| copy.begin_writing(2).unwrap(),

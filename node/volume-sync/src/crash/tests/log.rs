@@ -40,8 +40,8 @@ fn log_and_crash() {
 }
 
 /// Crashes a stream at each point in turn. `after` runs after each child process has exited. At the points with the parity
-/// `downgraded`, a release without the log runs before this one.
-pub(super) fn log_until_each_point(disk: &Path, downgraded: u64, after: impl Fn()) {
+/// `without_log`, the copies are first opened without their log.
+pub(super) fn log_until_each_point(disk: &Path, without_log: u64, after: impl Fn()) {
     let mut outcomes = Vec::new();
     for point in 0.. {
         let home = disk.join("log");
@@ -52,7 +52,7 @@ pub(super) fn log_until_each_point(disk: &Path, downgraded: u64, after: impl Fn(
         let acknowledged = acknowledged.map_or(1, |text| text.parse().unwrap());
         after();
         let order = [0, 1].map(|n| (n + point as usize / 2) % 2);
-        if point % 2 == downgraded {
+        if point % 2 == without_log {
             let open = |at: usize| Copy::open_without_log(&bundle[at].data, &bundle[at].meta_dir);
             let [first, second] = order.map(|at| open(at).unwrap().position().unwrap());
             assert!(first == second && standby_files(&home) == states[first.round as usize]);
