@@ -16,7 +16,7 @@ use crate::exit::{Failure, Outcome};
 use crate::host::{Failover, Selection};
 use crate::output::{self, Colour, Palette, cores, print_line, short_id};
 use crate::service::{FormatFlag, label, print_tasks, timeout, try_each, value_name};
-use crate::{age, escape, hosts, maintenance, prompt, trust};
+use crate::{age, escape, hosts, maintenance, previous, prompt, trust};
 
 /// Maximum attempts of an update that conflicts with concurrent updates.
 const MAX_ATTEMPTS: usize = 5;
@@ -248,10 +248,10 @@ async fn remove(client: &Client, flags: &RemoveFlags) -> Outcome {
     }
     let rotated = Cell::new(false);
     let outcome = try_each(nodes, async |node: &String| {
-        // Nodes before protocol 23 rotate the token only on request.
         let path = format!(
-            "/nodes/{}?force={force}&revoke=true&allow_partition={allow_partition}",
-            url_encode(node)
+            "/nodes/{}?force={force}&allow_partition={allow_partition}&{}",
+            url_encode(node),
+            previous::ROTATE_TOKEN_PARAMETER
         );
         let receipt: Receipt = parse(&client.delete(&path).await?);
         for warning in &receipt.warnings {

@@ -54,13 +54,8 @@ impl Tracker {
                 let record = Record { name, run, lease };
                 Ok(Self { started, record: Some(record) })
             }
-            Err(ClientError::Refused {
-                reason: Refusal::NotFound | Refusal::Forbidden { .. },
-                ..
-            }) => {
-                note(
-                    "`shoal status` will not show an interruption: that needs the role admin, and a node with protocol 18",
-                );
+            Err(ClientError::Refused { reason: Refusal::Forbidden, .. }) => {
+                note("`shoal status` will not show an interruption: that needs the role admin");
                 Ok(Self {
                     started: StartedOperation { stopped, ..StartedOperation::default() },
                     record: None,

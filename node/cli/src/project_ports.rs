@@ -45,8 +45,7 @@ pub(crate) async fn offer(client: &Client, hosts: &[String], is_confirmed: bool)
         )
     };
     let mut closed: Vec<ClosedPorts> = match client.get_as(LIST_PATH).await {
-        // A node before protocol 23.
-        Err(error) if error.is_not_found() => return Ok(()),
+        Err(error) if crate::previous::lacks_route(&error) => return Ok(()),
         response => response.map_err(|error| explain(error.into()))?,
     };
     closed.iter_mut().for_each(|entry| entry.hosts.retain(|id, _| hosts.contains(id)));

@@ -1,15 +1,17 @@
 //! Why a request has failed.
 //!
-//! A node responds with only a status and a text, as Docker does. This module is the one place that interprets them.
+//! A node's error has a [code](Refusal). One that it passes on from its engine has only a status. This module is the one place that
+//! interprets them.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use serde_json::Value;
-use shoal_model::reason::decode;
+use shoal_wire::v1::Refusal;
 
 use crate::interrupt::Interrupted;
+use crate::previous;
 
 /// A failed or rejected API request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,48 +67,6 @@ pub enum ClientError {
     LockUnconfirmed(String),
 }
 
-/// Why a node has not done what it was asked to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    /// A container is already in the requested state.
-    NotModified,
-    /// An older node takes a route that it lacks for one of its engine, and so says that it `needs_admin`.
-    Forbidden { needs_admin: bool },
-    /// The object or the route does not exist.
-    NotFound,
-    /// The name is taken, the object is in use, or another command holds its lease.
-    Conflict,
-    /// Any other fault of the request.
-    Invalid,
-    /// The object has changed since the version that the update names.
-    OutOfSequence,
-    /// The node lacks the feature, for example because it runs plain processes.
-    NotImplemented,
-    /// The same request may succeed later.
-    Unavailable,
-    /// The node has stopped waiting for the work, which may still complete.
-    TimedOut,
-    /// Any other failure of the node.
-    Failed,
-}
-
-impl Refusal {
-    fn of(status: StatusCode, message: &str) -> Self {
-        match status {
-            _ if message.ends_with("update out of sequence") => Self::OutOfSequence,
-            StatusCode::NOT_MODIFIED => Self::NotModified,
-            StatusCode::FORBIDDEN => Self::Forbidden { needs_admin: decode::needs_admin(message) },
-            StatusCode::NOT_FOUND => Self::NotFound,
-            StatusCode::CONFLICT => Self::Conflict,
-            StatusCode::NOT_IMPLEMENTED => Self::NotImplemented,
-            StatusCode::SERVICE_UNAVAILABLE => Self::Unavailable,
-            StatusCode::GATEWAY_TIMEOUT => Self::TimedOut,
-            _ if status.is_client_error() => Self::Invalid,
-            _ => Self::Failed,
-        }
-    }
-}
-
 impl From<Interrupted> for ClientError {
     fn from(_: Interrupted) -> Self {
         Self::Cancelled
@@ -118,24 +78,20 @@ impl ClientError {
         matches!(self, Self::Refused { reason: Refusal::NotFound, .. })
     }
 
-    /// Whether the node may be too old to have the route. It takes such a path for one of its engine, which only an admin may use.
-    pub fn is_unknown_route(&self) -> bool {
-        use Refusal::{Forbidden, NotFound, NotImplemented};
+    /// Whether the node has refused the request itself, and has not failed.
+    pub fn is_client_error(&self) -> bool {
+        use Refusal::{Conflict, Forbidden, ImageForbidden, Invalid, NotFound, Unauthenticated};
         matches!(
             self,
             Self::Refused {
-                reason: NotFound | NotImplemented | Forbidden { needs_admin: true },
+                reason: Unauthenticated
+                    | Forbidden
+                    | ImageForbidden
+                    | NotFound
+                    | Conflict
+                    | Invalid,
                 ..
             }
-        )
-    }
-
-    /// Whether the node has refused the request itself, and has not failed.
-    pub fn is_client_error(&self) -> bool {
-        use Refusal::{Conflict, Forbidden, Invalid, NotFound};
-        matches!(
-            self,
-            Self::Refused { reason: Forbidden { .. } | NotFound | Conflict | Invalid, .. }
         )
     }
 
@@ -167,18 +123,22 @@ impl ClientError {
     pub fn is_out_of_sequence(&self) -> bool {
         matches!(self, Self::Refused { reason: Refusal::OutOfSequence, .. })
     }
-
-    /// Whether the node names this object as a reason for its refusal.
-    pub fn is_about(&self, name: &str) -> bool {
-        matches!(self, Self::Refused { message, .. } if message.contains(&format!("'{name}'")))
-    }
 }
 
-pub(crate) fn error_from_response(status: StatusCode, body: &[u8]) -> ClientError {
+pub(crate) fn error_from_response(
+    status: StatusCode,
+    code: Option<&str>,
+    body: &[u8],
+) -> ClientError {
     let message = serde_json::from_slice::<Value>(body)
         .ok()
         .and_then(|value| value["message"].as_str().map(str::to_owned))
         .unwrap_or_else(|| format!("the node responded with {status}"));
+    let reason = match code {
+        Some(code) => Refusal::from_code(code),
+        None => previous::decode_refusal(status, &message),
+    };
+    let reason = reason.unwrap_or(Refusal::from_status(status.as_u16()));
     // A dockerd that is not in a swarm returns this for every swarm endpoint.
     let message = if message.starts_with("This node is not a swarm manager") {
         "this is the socket of a Docker engine, not of a shoal node: pass the node's socket with --host (the default is unix:///run/shoal/docker.sock)".to_owned()
@@ -187,7 +147,7 @@ pub(crate) fn error_from_response(status: StatusCode, body: &[u8]) -> ClientErro
     } else {
         message
     };
-    ClientError::Refused { reason: Refusal::of(status, &message), message }
+    ClientError::Refused { reason, message }
 }
 
 #[cfg(test)]
@@ -197,17 +157,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_and_the_text_determine_the_refusal() {
-        for (status, message, reason) in [
-            (500, "rpc error: update out of sequence", Refusal::OutOfSequence),
-            (500, "the disk is full", Refusal::Failed),
-            (403, "this needs the role admin", Refusal::Forbidden { needs_admin: true }),
-            (403, "this needs the role viewer", Refusal::Forbidden { needs_admin: false }),
-            (404, "service web not found", Refusal::NotFound),
-            (418, "unknown", Refusal::Invalid),
+    fn the_code_determines_the_refusal_and_the_text_counts_only_without_one() {
+        let stale = "rpc error: update out of sequence";
+        for (status, code, message, reason) in [
+            (500, Some("out-of-sequence"), "it has changed", Refusal::OutOfSequence),
+            (500, Some("failed"), stale, Refusal::Failed),
+            (409, Some("of-a-later-version"), "it is in use", Refusal::Conflict),
+            (500, None, stale, Refusal::OutOfSequence),
+            (403, None, "namespace a refuses the image b: no", Refusal::ImageForbidden),
+            (403, None, "this needs the role admin", Refusal::Forbidden),
+            (418, None, "unknown", Refusal::Invalid),
         ] {
             let body = json!({ "message": message }).to_string();
-            let error = error_from_response(StatusCode::from_u16(status).unwrap(), body.as_bytes());
+            let error =
+                error_from_response(StatusCode::from_u16(status).unwrap(), code, body.as_bytes());
             assert_eq!(error, ClientError::Refused { reason, message: message.to_owned() });
         }
     }

@@ -20,7 +20,8 @@ use shoal_model::io::operations::LEASE;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::error::{ClientError, Refusal};
+use crate::Refusal;
+use crate::error::ClientError;
 use crate::interrupt;
 use crate::transport::{BoxError, Client, RequestBody};
 

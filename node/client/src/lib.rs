@@ -11,6 +11,7 @@ mod failover;
 pub mod interrupt;
 pub mod lease;
 pub mod login;
+mod previous;
 pub mod relay;
 mod remote;
 mod requests;
@@ -20,11 +21,12 @@ mod terminal;
 mod transport;
 pub mod tunnel;
 
-pub use error::{ClientError, Refusal};
+pub use error::ClientError;
 pub use remote::Remote;
 pub use requests::{ConfigUpdate, Filters, ReplicaContainer, Rollback, VolumeImport};
 pub use roster::{Destinations, KnownMember, Roster};
 pub use search::{Dialer, Search, Start};
+pub use shoal_wire::v1::Refusal;
 pub use terminal::TerminalMode;
 pub use transport::{
     Attachment, BoxError, Client, Endpoint, RequestBody, decode, next_chunk, url_encode,

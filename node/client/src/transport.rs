@@ -18,7 +18,7 @@ use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use shoal_wire::v1::{CHUNKED_SESSION, ERROR_TRAILER};
+use shoal_wire::v1::{CHUNKED_SESSION, ERROR_CODE, ERROR_TRAILER};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
@@ -478,7 +478,9 @@ async fn check(
     if status == StatusCode::CONFLICT {
         lease::doubt();
     }
-    Err(error_from_response(status, &with_timeout(read(response.into_body())).await?))
+    let (head, body) = response.into_parts();
+    let code = head.headers.get(ERROR_CODE).and_then(|code| code.to_str().ok());
+    Err(error_from_response(status, code, &with_timeout(read(body)).await?))
 }
 
 /// The node may work on such a request for hours.

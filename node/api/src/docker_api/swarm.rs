@@ -14,6 +14,7 @@ use shoal_model::spec::objects::ClusterSpec;
 use shoal_secrets::credentials::to_pem;
 use shoal_secrets::secret_key::{SecretKey, UNLOCK_PREFIX};
 use shoal_secrets::vault::{ENTRY, UNLOCK_KEY};
+use shoal_wire::v1::Refusal;
 
 use crate::error::ApiError;
 use crate::requests::filters::Params;
@@ -159,7 +160,9 @@ pub(crate) async fn update(api: Api, params: Params, body: Bytes) -> Result<Stat
     let fields: ClusterSpec = typed_with_nulls("swarm", &spec)?;
     if params.flag("rotateWorkerToken") || params.flag("rotateManagerToken") {
         if version != api.backend.cluster().await.version {
-            return Err(ApiError::unavailable("update out of sequence"));
+            return Err(
+                ApiError::unavailable("update out of sequence").with_code(Refusal::OutOfSequence)
+            );
         }
         // Workers and managers share one token.
         rotate_token(&api).await?;

@@ -13,6 +13,7 @@ use shoal_core::images::ImageDigest;
 use shoal_model::access::allowance::AllowanceKind;
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::spec::schema::SubmittedSpec;
+use shoal_wire::v1::Refusal;
 
 use crate::docker_api::distribution;
 use crate::docker_api::local_images::{is_reference, pull, registry_request, repository};
@@ -89,7 +90,11 @@ pub(crate) async fn check_image(
     let text = format!(
         "namespace {namespace} refuses the image {image}: its registry did not confirm that you can pull it. For a private image, pass --with-registry-auth. An image that only the hosts have must be named {namespace}/NAME, or an admin must run `shoal namespace update {namespace} --allow image={repository}`. Nothing was changed"
     );
-    Err(ApiError::forbidden(text))
+    Err(refuse(text))
+}
+
+fn refuse(message: String) -> ApiError {
+    ApiError::forbidden(message).with_code(Refusal::ImageForbidden)
 }
 
 /// The images of a service's current and previous spec.
@@ -137,7 +142,7 @@ async fn verify_digest(
     }
     match Box::pin(pull(api, image, spec, headers)).await {
         Ok(_) => Ok(true),
-        Err(reason) => Err(ApiError::forbidden(format!(
+        Err(reason) => Err(refuse(format!(
             "the namespace refuses the image {image}, because the pull that verifies its digest has failed: {reason}. Nothing was changed"
         ))),
     }

@@ -195,6 +195,7 @@ async fn updates_compare_versions_and_roll_back() {
     let stale = server.post("/services/web/update?version=9", &changed).await;
     assert_eq!(stale.status, 500);
     assert!(stale.message().ends_with("update out of sequence"));
+    assert_eq!(stale.header("shoal-error-code"), Some("out-of-sequence"));
     let first = server.version("/services/web").await;
     let early = server
         .post(&format!("/services/web/update?version={first}&rollback=previous"), &changed)

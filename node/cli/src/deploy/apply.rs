@@ -166,10 +166,8 @@ async fn write_with_upload(
 ) -> Written {
     let send = || Box::pin(write_through_failover(client, plan, options, release, action.clone()));
     let written = send().await;
-    let (
-        Action::Submit(name),
-        Err(ClientError::Refused { reason: Refusal::Forbidden { .. }, message }),
-    ) = (&action, &written)
+    let (Action::Submit(name), Err(ClientError::Refused { reason: Refusal::ImageForbidden, .. })) =
+        (&action, &written)
     else {
         return written;
     };
@@ -177,9 +175,6 @@ async fn write_with_upload(
         return written;
     };
     let image = service.fields().container().image.clone();
-    if !message.contains(&image) {
-        return written;
-    }
     match builds.upload_again(client, &plan.stack.name, &image).await {
         Ok(true) => send().await,
         Ok(false) => written,

@@ -11,14 +11,14 @@ use super::local_engine::LocalEngine;
 use super::member_engine::MemberEngine;
 use super::release::stack_path;
 use super::{Project, ProjectFlags, Target, registry};
-use crate::client::{Client, ClientError, Refusal, url_encode};
+use crate::client::{Client, url_encode};
 use crate::exit::Failure;
 use crate::json::{non_empty, text};
 use crate::output::note;
+use crate::previous;
 
 /// The value of `--build-on` and `x-shoal.build_on` that stands for this machine.
 const LOCAL: &str = "local";
-const ROUTE: &str = "/image-builder";
 
 #[derive(Default)]
 pub(super) enum Builder {
@@ -33,7 +33,6 @@ pub(super) enum Builder {
     },
 }
 
-#[derive(Default)]
 pub(super) struct ChosenBuilder {
     pub(super) builder: Builder,
     /// The other hosts that have one of the tags that the build produces.
@@ -59,13 +58,7 @@ impl Builder {
             images,
         };
         let path = choice_path(&project.stack.name);
-        let choice: BuilderChoice = match client.post_as(&path, &request).await {
-            Ok(choice) => choice,
-            Err(error) => {
-                let builder = Self::without_choice(error, wanted.is_some())?;
-                return Ok(ChosenBuilder { builder, ..ChosenBuilder::default() });
-            }
-        };
+        let choice: BuilderChoice = client.post_as(&path, &request).await?;
         let tagged = choice.tagged;
         let Some(host) = choice.host else {
             let engine = LocalEngine::find(client).await?;
@@ -87,24 +80,6 @@ impl Builder {
         Ok(ChosenBuilder { builder: Self::Member(engine), tagged, copied_bases })
     }
 
-    /// An older node lacks the route, and builds for admins on its own engine.
-    fn without_choice(error: ClientError, is_named: bool) -> Result<Self, Failure> {
-        let is_refused_as_unknown = matches!(
-            &error,
-            ClientError::Refused { reason: Refusal::Forbidden { needs_admin: true }, message }
-                if message.contains(ROUTE)
-        );
-        if error.is_not_found() && !is_named {
-            Ok(Self::Node)
-        } else if error.is_not_found() || is_refused_as_unknown {
-            Err(Failure::failed(
-                "the node runs an older shoal, which builds only for admins and only on its own host. Upgrade it, or use existing images with --no-build. Nothing was changed",
-            ))
-        } else {
-            Err(error.into())
-        }
-    }
-
     /// The client for the host that has the images once they are built and pinned.
     pub(super) fn host<'a>(&'a self, node: &'a Client) -> &'a Client {
         match self {
@@ -124,7 +99,7 @@ impl Builder {
 }
 
 pub(super) fn choice_path(stack: &str) -> String {
-    format!("{}{ROUTE}", stack_path(stack))
+    format!("{}/image-builder", stack_path(stack))
 }
 
 /// Brings the `bases` that only other hosts have to `host`, and returns their tags there.
@@ -145,8 +120,7 @@ async fn copy_bases(
     for (name, response) in look_up_each(bases, copy).await {
         match response {
             Ok(tag) => copied.extend(tag.as_str().map(|tag| (name, tag.to_owned()))),
-            // A node before protocol 23.
-            Err(error) if error.is_not_found() => {}
+            Err(error) if previous::lacks_route(&error) => {}
             Err(error) => {
                 crate::interrupt::check()?;
                 return Err(Failure::failed(format!(
@@ -157,27 +131,4 @@ async fn copy_bases(
         }
     }
     Ok(copied)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_older_node_builds_only_for_an_admin_who_names_no_engine() {
-        let outcome = |reason: Refusal, message: &str, is_named: bool| {
-            let error = ClientError::Refused { reason, message: message.to_owned() };
-            match Builder::without_choice(error, is_named) {
-                Ok(builder) => Ok(matches!(builder, Builder::Node)),
-                Err(failure) => Err(failure.message),
-            }
-        };
-        let forbidden = Refusal::Forbidden { needs_admin: true };
-        let unknown = "POST /shoal/v1/stacks/shop/image-builder needs the role admin";
-        assert_eq!(outcome(Refusal::NotFound, "page not found", false), Ok(true));
-        assert!(outcome(Refusal::NotFound, "page not found", true).unwrap_err().contains("older"));
-        assert!(outcome(forbidden, unknown, false).unwrap_err().contains("older"));
-        let foreign = "'blog' is in no namespace, so it needs the role admin";
-        assert_eq!(outcome(forbidden, foreign, false), Err(foreign.to_owned()));
-    }
 }

@@ -9,7 +9,7 @@ use super::release::stack_path;
 use super::report::shorten_digest;
 use super::{StackFlag, Target};
 use crate::age;
-use crate::client::{Client, ClientError, Refusal};
+use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, print_line};
 
@@ -24,23 +24,8 @@ pub(crate) struct ReleasesFlags {
     format: Format,
 }
 
-pub(super) async fn get<T: serde::de::DeserializeOwned>(
-    client: &Client,
-    path: &str,
-) -> Result<T, Failure> {
-    client.get_as(path).await.map_err(|error| match &error {
-        // A node takes an unknown path for one of its engine, which only an admin may use.
-        ClientError::Refused { reason: Refusal::NotFound | Refusal::NotImplemented | Refusal::Forbidden { needs_admin: true }, .. } => {
-            Failure::failed(
-                "this is an older shoal or a plain Docker engine, which has no releases: unset DOCKER_HOST if it names an engine, or use an upgraded member. Nothing was changed",
-            )
-        }
-        _ => error.into(),
-    })
-}
-
 pub(crate) async fn read(client: &Client, stack: &str) -> Result<ReleaseHistory, Failure> {
-    get(client, &format!("{}/releases", stack_path(stack))).await
+    Ok(client.get_as(&format!("{}/releases", stack_path(stack))).await?)
 }
 
 pub(crate) fn latest_number(history: &ReleaseHistory) -> u64 {

@@ -68,10 +68,9 @@ async fn request_copy(
     };
     match result {
         Ok(_) | Err(ClientError::Cancelled) => Ok(()),
-        // An older node takes the path for one of its engine, which only an admin may use.
+        // The service's own request reports that.
         Err(ClientError::Refused {
-            reason: Refusal::NotFound | Refusal::NotImplemented | Refusal::Forbidden { .. },
-            ..
+            reason: Refusal::Forbidden | Refusal::ImageForbidden, ..
         }) => Ok(()),
         Err(error) => Err(error.to_string()),
     }

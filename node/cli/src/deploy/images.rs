@@ -250,7 +250,7 @@ pub(super) async fn find_local(client: &Client, tag: &str) -> Result<Option<Imag
     match inspect(client, tag).await {
         Ok(found) => Ok(Some(found)),
         Err(ClientError::Refused {
-            reason: Refusal::NotFound | Refusal::Forbidden { .. } | Refusal::NotImplemented,
+            reason: Refusal::NotFound | Refusal::Forbidden | Refusal::NotImplemented,
             ..
         }) => Ok(None),
         Err(error) => Err(format!("it is unknown whether the node's host has it: {error}")),

@@ -51,14 +51,8 @@ pub(super) async fn renew(client: &Client, name: &str) -> Outcome {
         match client.send_with_registry_auth(Method::POST, &path, None, Some(&auth)).await {
             Ok(response) => break read_warnings(&response),
             Err(error) if error.is_out_of_sequence() && retries < MAX_RETRIES => retries += 1,
-            // An older node takes the path for one of its engine, which only an admin may use.
-            Err(ClientError::Refused {
-                reason: Refusal::NotFound | Refusal::NotImplemented | Refusal::Forbidden { .. },
-                message,
-            }) => {
-                break vec![format!(
-                    "the node did not renew its login, and may run an older shoal: {message}"
-                )];
+            Err(ClientError::Refused { reason: Refusal::Forbidden, message }) => {
+                break vec![format!("the node did not renew its login: {message}")];
             }
             Err(error) => {
                 return Err(Failure::from(error)

@@ -7,9 +7,9 @@ use shoal_wire::v1::{NewMaintenancePage, Warnings};
 use super::release::stack_path;
 use super::report::describe_stack;
 use super::{StackFlag, Target};
-use crate::client::{ClientError, decode};
+use crate::client::decode;
 use crate::clusters;
-use crate::exit::{Failure, Outcome};
+use crate::exit::Outcome;
 use crate::output::{note, print_line};
 
 #[derive(Subcommand, Clone, Debug)]
@@ -36,7 +36,7 @@ pub(crate) async fn run(target: &Target, command: MaintenanceCommand) -> Outcome
         MaintenanceCommand::On { stack, message } => {
             let stack = stack.resolve(target).await?;
             let page = json!(NewMaintenancePage { message: message.unwrap_or_default() });
-            print_warnings(&stack, target.client.post(&path(&stack), &page).await)?;
+            print_warnings(target.client.post(&path(&stack), &page).await?)?;
             print_line(format!(
                 "stack {} shows its maintenance page until you run `shoal maintenance off -p {stack}`",
                 describe_stack(&stack, cluster.as_deref())
@@ -44,40 +44,15 @@ pub(crate) async fn run(target: &Target, command: MaintenanceCommand) -> Outcome
         }
         MaintenanceCommand::Off { stack } => {
             let stack = stack.resolve(target).await?;
-            print_warnings(&stack, target.client.delete(&path(&stack)).await)?;
+            print_warnings(target.client.delete(&path(&stack)).await?)?;
             let stack = describe_stack(&stack, cluster.as_deref());
             print_line(format!("stack {stack} shows no maintenance page"))
         }
     }
 }
 
-fn print_warnings(stack: &str, response: Result<Value, ClientError>) -> Outcome {
-    // A stack outside all namespaces needs an admin too, but a node that lacks the route does not quote the stack's name.
-    if response.as_ref().is_err_and(|error| error.is_unknown_route() && !error.is_about(stack)) {
-        return Err(Failure::failed(
-            "this node runs an older shoal, which has no maintenance pages: use an upgraded member. Nothing was changed",
-        ));
-    }
-    let Warnings { warnings } = decode(response?)?;
+fn print_warnings(response: Value) -> Outcome {
+    let Warnings { warnings } = decode(response)?;
     warnings.iter().for_each(|warning| note(format!("warning: {warning}")));
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::client::Refusal;
-
-    #[test]
-    fn a_refused_stack_is_not_blamed_on_the_version() {
-        for (message, is_older) in [
-            ("'shop' is in no namespace, so it needs the role admin", false),
-            ("POST /shoal/v1/stacks/shop/maintenance needs the role admin", true),
-        ] {
-            let reason = Refusal::Forbidden { needs_admin: true };
-            let error = ClientError::Refused { reason, message: message.to_owned() };
-            let failure = print_warnings("shop", Err(error)).unwrap_err();
-            assert_eq!(failure.message.contains("older shoal"), is_older, "{failure}");
-        }
-    }
 }

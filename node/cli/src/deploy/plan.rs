@@ -189,27 +189,41 @@ impl Plan {
         client: &Client,
         services: Vec<Value>,
     ) -> Result<StackPlan, ClientError> {
-        let body = StackPlanRequest {
+        request(client, &self.stack.name, &self.describe_request(services)).await
+    }
+
+    fn describe_request(&self, services: Vec<Value>) -> StackPlanRequest {
+        StackPlanRequest {
             assets: Vec::new(),
             new_networks: self.new_networks.keys().cloned().collect(),
             services,
             remove: self.removals.clone(),
             is_rollback: self.purpose == Purpose::Rollback,
-        };
-        request(client, &self.stack.name, &body).await
+        }
     }
 
     /// Plans the services as they are bound now.
     pub(super) async fn check_services(&mut self, client: &Client) -> Outcome {
-        self.try_services(client).await.map_err(|error| {
-            let is_about_orphan = self.cluster.orphans.iter().any(|orphan| error.is_about(orphan));
-            let mut failure = Failure::from(error);
-            if self.removals.is_empty() && is_about_orphan {
-                failure.message +=
-                    ". That service is no longer in the file: --prune removes it first";
-            }
-            failure
-        })
+        let Err(error) = self.try_services(client).await else { return Ok(()) };
+        let needs_prune = error.is_client_error() && self.is_accepted_with_prune(client).await;
+        let mut failure = Failure::from(error);
+        if needs_prune {
+            failure.message +=
+                ". The cause is a service that is no longer in the file: --prune removes it first";
+        }
+        Err(failure)
+    }
+
+    async fn is_accepted_with_prune(&self, client: &Client) -> bool {
+        if !self.removals.is_empty() || self.cluster.orphans.is_empty() {
+            return false;
+        }
+        let specs = Vec::from_iter(self.stack.services.iter().map(|service| service.spec.clone()));
+        let body = StackPlanRequest {
+            remove: self.cluster.orphans.clone(),
+            ..self.describe_request(specs)
+        };
+        request(client, &self.stack.name, &body).await.is_ok()
     }
 
     pub(super) async fn try_services(&mut self, client: &Client) -> Result<(), ClientError> {

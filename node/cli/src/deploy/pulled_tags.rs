@@ -40,7 +40,7 @@ pub(super) async fn move_tag(client: &Client, stack: &str, reference: &str) {
     let request = BuilderRequest { images: vec![tag.to_owned()], ..BuilderRequest::default() };
     let hosts = match client.post_as::<BuilderChoice>(&choice_path(stack), &request).await {
         Ok(choice) => choice.tagged.into_iter().chain(choice.host),
-        Err(ClientError::Refused { reason: Refusal::Forbidden { .. }, .. }) => return,
+        Err(ClientError::Refused { reason: Refusal::Forbidden, .. }) => return,
         Err(_) => return warn("another host"),
     };
     for host in hosts.filter(|host| !host.is_me) {

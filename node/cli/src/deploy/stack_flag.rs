@@ -6,7 +6,7 @@ use clap::Args;
 use shoal_compose::{CONTAINER_NAME_LABEL, service_name};
 
 use super::compose::{self, Compose};
-use super::{ProjectFlags, Target, history, origin};
+use super::{ProjectFlags, Target, origin};
 use crate::client::Client;
 use crate::client::docker::Service;
 use crate::exit::{Failure, Outcome};
@@ -71,7 +71,7 @@ impl StackFlag {
             }
             Err(failure) => failure,
         };
-        let stacks: Vec<String> = history::get(&target.client, "/shoal/v1/released-stacks").await?;
+        let stacks: Vec<String> = target.client.get_as("/shoal/v1/released-stacks").await?;
         let stacks = if stacks.is_empty() { "none".to_owned() } else { stacks.join(", ") };
         Err(Failure::usage(format!(
             "name the stack with -p. Stacks with releases: {stacks}\nThis directory does not name one: {failure}"

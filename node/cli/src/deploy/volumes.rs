@@ -13,8 +13,7 @@ use shoal_wire::v1::{self, HostVolumeUsage, LocalVolume};
 use super::old_project::OldProject;
 use super::plan::Plan;
 use super::refuse;
-use crate::client::docker;
-use crate::client::{Client, ClientError, Refusal};
+use crate::client::{Client, docker};
 use crate::exit::{Failure, Outcome};
 
 #[derive(Default)]
@@ -59,20 +58,7 @@ impl Survey {
         let has_data = |service: &Service| written_mounts(&service.fields()).next().is_some();
         let mut hosts = Vec::new();
         if !names.is_empty() || stack.services.iter().any(has_data) {
-            hosts = match client.get_as(&format!("/shoal/v1/volume-usage?names={names}")).await {
-                // The node runs an older version, which takes the path for one of its engine.
-                Err(ClientError::Refused {
-                    reason: Refusal::NotFound | Refusal::Forbidden { .. },
-                    ..
-                }) => {
-                    let members: Vec<v1::Member> = client.get_as("/shoal/v1/members").await?;
-                    members
-                        .into_iter()
-                        .map(|member| HostVolumeUsage { host: member.name, usage: None })
-                        .collect()
-                }
-                response => response?,
-            };
+            hosts = client.get_as(&format!("/shoal/v1/volume-usage?names={names}")).await?;
         }
         let replicated: Vec<v1::Volume> = client.get_as("/shoal/v1/volumes").await?;
         let sizes =

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use shoal_model::io::backups::MISSING_SERIES_PREFIX;
 use shoal_wire::v1::{AddressInfo, Member, StandbyCopy, Status, Volume};
+
+use crate::previous;
 
 /// Identifies a problem while its description changes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,8 +87,7 @@ pub(super) fn problems(status: &Status, volumes: &[Volume]) -> Problems {
             "service-down" | "service-degraded" | "frozen" => Subject::Workload { name, kind },
             // See the members above.
             "host" => continue,
-            // An older node does not report the data that backups lack, and no restart causes that.
-            "backup" if outage.text.contains(MISSING_SERIES_PREFIX) => continue,
+            _ if previous::is_unreported(outage) => continue,
             _ => Subject::Outage { name, kind },
         };
         problems.insert(subject, outage.text.clone());

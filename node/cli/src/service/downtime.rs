@@ -52,12 +52,7 @@ pub(crate) async fn wait_for_jobs(client: &Client, services: &BTreeSet<String>) 
     if services.is_empty() {
         return Ok(());
     }
-    wait_until_idle(services, async || match client.get_as("/shoal/v1/jobs").await {
-        // An older node cannot tell, but refuses to replace a volume that is in use.
-        Err(error) if error.is_unknown_route() => Ok(Vec::new()),
-        response => response,
-    })
-    .await
+    wait_until_idle(services, async || client.get_as("/shoal/v1/jobs").await).await
 }
 
 async fn wait_until_idle(

@@ -84,14 +84,6 @@ pub(crate) async fn run(client: &Client, flags: &LogFlags) -> Outcome {
 }
 
 async fn show(client: &Client, flags: &LogFlags) -> Outcome {
-    // An older node would ignore the parameters, and send the plain log.
-    if flags.reads_saved_logs()
-        && client.get("/shoal/v1/jobs").await.is_err_and(|error| error.is_not_found())
-    {
-        return Err(Failure::failed(
-            "this node runs an older shoal, which saves no logs: use an upgraded member",
-        ));
-    }
     let (scope, tty) = match client.service(&flags.service).await {
         _ if flags.reads_saved_logs() => ("services", false),
         Ok(service) => ("services", service.fields().container().tty && !flags.requests),
@@ -109,14 +101,7 @@ async fn show(client: &Client, flags: &LogFlags) -> Outcome {
             "this service uses a TTY, so its output cannot be prefixed line by line: use --raw",
         ));
     }
-    let mut stream = match client.stream(&path(scope, flags)?).await {
-        Err(error) if flags.requests && error.is_unknown_route() => {
-            return Err(Failure::failed(
-                "this node runs an older shoal, which logs no requests: use an upgraded member",
-            ));
-        }
-        response => response?,
-    };
+    let mut stream = client.stream(&path(scope, flags)?).await?;
     let mut prefixer = LinePrefixer::new(client, flags, Palette::stdout());
     let (mut buffer, mut lines) = (BytesMut::new(), LogLines::new(flags.has_timestamps()));
     let ended = loop {

@@ -5,8 +5,6 @@ use std::fs;
 use serde_json::{Value, json};
 use shoal_model::io::command::Command as CoreCommand;
 use shoal_model::spec::files::AssetKind;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixListener;
 use tokio::process::Command;
 
 use crate::failures::{losing, lossy_socket};
@@ -431,33 +429,6 @@ async fn a_deploy_or_down_that_fails_halfway_names_what_stays() {
     server.socket = lossy_socket(&socket, losing("DELETE /services", 1));
     expect(&server, "deploy -yd", &project, 0, "2 to create").await;
     expect(&server, "down -y -p shop", &project, 1, "Services that are left: shop_").await;
-}
-
-#[tokio::test]
-async fn an_older_node_is_named_as_the_cause() {
-    let mut server = Server::start().await;
-    server.socket = server.dir().join("older.sock");
-    let listener = UnixListener::bind(&server.socket).unwrap();
-    for (status, message) in [
-        (404, "page not found"),
-        (403, "permission denied: GET /shoal/v1/stacks/shop/releases needs the role admin"),
-    ] {
-        let respond = async {
-            let no_configs = "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n[]".to_owned();
-            let refusal =
-                format!("HTTP/1.1 {status} Refused\r\n\r\n{}", json!({"message": message}));
-            for response in [no_configs, refusal] {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                let mut request = Vec::new();
-                while !request.ends_with(b"\r\n\r\n") {
-                    request.push(stream.read_u8().await.unwrap());
-                }
-                stream.write_all(response.as_bytes()).await.unwrap();
-            }
-        };
-        let project = json!({"name": "shop"});
-        tokio::join!(respond, expect(&server, "deploy -y", &project, 1, "an older shoal"));
-    }
 }
 
 #[tokio::test]
