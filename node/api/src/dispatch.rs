@@ -1,14 +1,15 @@
-//! The path of a request up to the router: the version prefix, and the restrictions on other nodes.
+//! The path of a request up to the router: the versions of the API and of the client, and the restrictions on other nodes.
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderValue, Uri};
+use axum::http::{HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
+use shoal_wire::v1::find_unsupported_version;
 
 use crate::caller::Caller;
 use crate::docker_api::containers;
@@ -73,6 +74,7 @@ async fn prepare(
     mut request: Request,
 ) -> Result<Request, ApiError> {
     if !api.caller.is_peer() {
+        check_client(&request)?;
         strip_version(info, &mut request)?;
         return Ok(request);
     }
@@ -87,6 +89,15 @@ async fn prepare(
         return Ok(request);
     }
     containers::authorize(api, request).await
+}
+
+fn check_client(request: &Request) -> Result<(), ApiError> {
+    let agent = request.headers().get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
+    let Some(version) = agent.and_then(find_unsupported_version) else { return Ok(()) };
+    Err(ApiError::bad_request(format!(
+        "this client is shoal {version}, which the node does not support: install shoal {} on this machine. Nothing was changed",
+        env!("CARGO_PKG_VERSION")
+    )))
 }
 
 fn with_supported_version(info: &EngineApiInfo, uri: &Uri) -> Option<Uri> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use serde_json::Value;
-use shoal_wire::v1::Refusal;
+use shoal_wire::v1::{PREVIOUS_RELEASE, Refusal};
 
 use crate::interrupt::Interrupted;
 use crate::previous;
@@ -37,6 +37,12 @@ pub enum ClientError {
         "cannot use unix://{}: permission denied. Use sudo, or add this user to the group docker", .0.display()
     )]
     Denied(PathBuf),
+    #[error(
+        "the node at {address} runs shoal {version}, which this client does not support. Upgrade the cluster with `shoal node upgrade` of shoal {} first, or stop shoal on all hosts and replace the binaries{}",
+        PREVIOUS_RELEASE,
+        if *.was_change { ". The node has received this change, and may have made it" } else { "" }
+    )]
+    UnsupportedNode { address: String, version: String, was_change: bool },
     #[error("{message}")]
     Refused { reason: Refusal, message: String },
     #[error(
@@ -99,7 +105,7 @@ impl ClientError {
     pub fn is_temporary(&self) -> bool {
         match self {
             Self::Refused { reason, .. } => *reason == Refusal::Unavailable,
-            Self::Cancelled | Self::LockLost(_) => false,
+            Self::Cancelled | Self::LockLost(_) | Self::UnsupportedNode { .. } => false,
             _ => true,
         }
     }

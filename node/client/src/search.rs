@@ -208,6 +208,7 @@ impl Search {
         let was_silent = named.is_err() && began.elapsed() >= SILENCE;
         let is_final = match &named {
             Ok(reached) => reached.roster.as_ref().is_some_and(is_expected),
+            Err(ClientError::UnsupportedNode { .. }) => true,
             // The other hosts would refuse the same key or password, and might ban this machine.
             Err(error) => matches!(error, ClientError::UnreachableSsh { is_denied: true, .. }),
         };

@@ -18,7 +18,9 @@ use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use shoal_wire::v1::{CHUNKED_SESSION, ERROR_CODE, ERROR_TRAILER};
+use shoal_wire::v1::{
+    CHUNKED_SESSION, ERROR_CODE, ERROR_TRAILER, PRODUCT, find_unsupported_version,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
@@ -353,13 +355,20 @@ impl Endpoint {
         if let Self::Remote(Remote { token: Some(token), .. }) = self {
             request = request.header("Authorization", format!("Bearer {}", **token));
         }
-        if request.method_ref().is_some_and(Method::is_safe) {
+        let is_read = request.method_ref().is_some_and(Method::is_safe);
+        let response = if is_read {
             let stream = interrupt::cancellable(self.connect()).await??;
-            interrupt::cancellable(send_over(stream, request, body)).await?
+            interrupt::cancellable(send_over(stream, request, body)).await??
         } else {
             let stream = interrupt::cancellable(self.connect_for_change()).await??;
-            interrupt::atomic(send_over(stream, request, body)).await?
+            interrupt::atomic(send_over(stream, request, body)).await??
+        };
+        let server = response.headers().get("Server").and_then(|server| server.to_str().ok());
+        if let Some(version) = server.and_then(find_unsupported_version) {
+            let (address, version) = (self.address(), version.to_owned());
+            return Err(ClientError::UnsupportedNode { address, version, was_change: !is_read });
         }
+        Ok(response)
     }
 
     /// The leases are checked last, because connecting can take long.
@@ -440,6 +449,7 @@ async fn send_over(
     tokio::spawn(connection.with_upgrades());
     let request = request
         .header("Host", "shoal")
+        .header("User-Agent", PRODUCT)
         .header("User-Agent", concat!("shoal/", env!("CARGO_PKG_VERSION")))
         .body(body)
         .map_err(|error| ClientError::Interrupted(error.to_string()))?;

@@ -20,6 +20,30 @@ async fn status_shows_this_node_its_view_and_the_totals() {
 }
 
 #[tokio::test]
+async fn only_an_unsupported_shoal_is_refused_as_a_client() {
+    let server = Server::start().await;
+    let get_as = async |agent: &str| {
+        let header = format!("User-Agent: {agent}\r\n");
+        server.send_with_headers("GET", "/shoal/v1/status", &header, "").await
+    };
+    get_as("shoal/0.6.0").await.expect_error(400, "install shoal");
+    get_as("curl/0.6.0").await.expect(200);
+    let response = get_as(shoal_api::v1::PRODUCT).await.expect(200);
+    assert!(response.header("server").unwrap().starts_with(shoal_api::v1::PRODUCT));
+}
+
+#[tokio::test]
+async fn the_client_of_the_previous_release_finds_its_routes() {
+    let server = Server::start().await;
+    let token = server.post("/shoal/v1/ticket", &json!({})).await.expect(200);
+    assert_eq!(token.json()["token"], "SHOAL-1-ticket");
+    let promote = async |action: &str| {
+        server.post(&format!("/shoal/v1/volumes/db/{action}"), &json!({})).await.message()
+    };
+    assert_eq!(promote("take").await, promote("force-promote").await);
+}
+
+#[tokio::test]
 async fn the_token_comes_with_the_address_to_join() {
     let server = Server::start().await;
     let token = server.get("/shoal/v1/token").await.json();

@@ -12,10 +12,6 @@ use shoal_model::spec::routes::range::IpRange;
 use shoal_settings::advertise::is_container_interface;
 
 use super::probe::HostProbe;
-use super::release::Version;
-
-/// Older versions accept only an address, and do not start with anything else.
-const FIRST_PROTOCOL: u16 = 21;
 
 /// A value of the setting `advertise` that can be the same on all hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,14 +38,6 @@ impl Advertise {
 
     /// Fails if the host's node would not start with this value.
     pub(super) fn check(&self, probe: &HostProbe) -> Result<(), String> {
-        if let Some(version) = probe.installed_version()
-            && Version::parse(probe.fact("program"))
-                .is_ok_and(|version| version.protocol < Some(FIRST_PROTOCOL))
-        {
-            return Err(format!(
-                "its shoal {version} advertises no interface or range: upgrade it first"
-            ));
-        }
         let addresses = list_addresses(probe);
         // Without the program `ip`, only the node can tell.
         if addresses.is_empty() || self.find_address(probe).is_some() {
@@ -227,7 +215,5 @@ mod tests {
         for text in ["eth2", "fd00::/8"] {
             assert!(check(text, &fresh).unwrap_err().contains("10.0.0.1 on eth1"), "{text}");
         }
-        let old = HostProbe::parse("program=shoal 0.5.0 (commit 1a2b3c4, protocol 20)");
-        assert!(check("eth1", &old).unwrap_err().contains("upgrade it first"));
     }
 }

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::client::docker::parse;
+use membership::wire::{MIN_PROTOCOL_VERSION, PREVIOUS_RELEASE};
 use serde::Deserialize;
 use shoal_model::io::problem::{ProblemKind, decode};
+
+use super::release::Version;
+use crate::client::docker::parse;
 
 const NEEDS_ROOT: &str =
     "root access is required: log in as root, or as a user who can run sudo without a password";
@@ -163,7 +166,7 @@ impl HostProbe {
         if self.node.is_none() && output.contains("client only") {
             return None;
         }
-        // Since 0.4.0 the commit and protocol follow the version.
+        // The commit and protocol follow the version.
         output.strip_prefix("shoal ").unwrap_or(output).split(' ').next()
     }
 
@@ -242,6 +245,14 @@ impl HostProbe {
         }
         if self.fact("root") == "no" {
             return Err(NEEDS_ROOT.into());
+        }
+        if let Some(version) = self.installed_version()
+            && Version::parse(self.fact("program"))
+                .is_ok_and(|own| own.protocol < Some(MIN_PROTOCOL_VERSION))
+        {
+            return Err(format!(
+                "it has shoal {version}, but the cluster needs {PREVIOUS_RELEASE} or later: upgrade or uninstall it first"
+            ));
         }
         let lacks_engine = self.fact("engine").is_empty();
         if lacks_engine && !self.fact("dockerd").is_empty() {
@@ -332,17 +343,18 @@ mod tests {
     fn only_missing_steps_are_planned() {
         let all = vec![SetupStep::Binary, SetupStep::Unit, SetupStep::Start, SetupStep::Join];
         assert_eq!(steps(BARE), Ok(all));
-        let installed = format!("{BARE}at=/usr/bin/shoal\nprogram=shoal 0.1.0\nunit=yes\nnode=\n");
+        let program = "program=shoal 9.0.0 (commit 1a2b3c4, protocol 99)\n";
+        let installed = format!("{BARE}at=/usr/bin/shoal\n{program}unit=yes\nnode=\n");
         assert_eq!(steps(&installed), Ok(vec![SetupStep::Start, SetupStep::Join]));
-        let broken = installed.replace("program=shoal 0.1.0\n", "");
+        let broken = installed.replace(program, "");
         assert_eq!(steps(&broken), Ok(vec![SetupStep::Binary, SetupStep::Start, SetupStep::Join]));
         let alone = r#"{"cluster": {"id": "c2"}, "members": [{}]}"#;
         assert_eq!(steps(&format!("{installed}node={alone}\n")), Ok(vec![SetupStep::Join]));
         let member = r#"{"cluster": {"id": "c1"}, "members": [{}, {}]}"#;
         assert_eq!(steps(&format!("{installed}node={member}\n")), Ok(Vec::new()));
-        assert_eq!(HostProbe::parse(&installed).installed_version(), Some("0.1.0"));
-        let newer = installed.replace("0.1.0", "0.2.0 (commit 1a2b3c4, protocol 10)");
-        assert_eq!(HostProbe::parse(&newer).installed_version(), Some("0.2.0"));
+        assert_eq!(HostProbe::parse(&installed).installed_version(), Some("9.0.0"));
+        let unsupported = installed.replace("protocol 99", "protocol 21");
+        assert!(steps(&unsupported).unwrap_err().contains("upgrade or uninstall it"));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use membership::wire::{MIN_PROTOCOL_VERSION, PREVIOUS_RELEASE};
 use shoal_wire::v1::{Member, Status};
 
 use super::health::{self, Problems, Subject};
@@ -107,7 +108,7 @@ impl Host {
         Ok(Some(version.to_owned()))
     }
 
-    /// For a host that already runs the new binary. An upgrade by a version with a built-in simulator leaves it without one.
+    /// For a host that already runs the new binary. It may lack the simulator, or have another one.
     async fn install_simulator(&self) -> Outcome {
         let name = &self.member.name;
         let output = self.run("install-simulator", &[], b"").await;
@@ -202,7 +203,7 @@ async fn check_start(client: &Client, flags: &UpgradeFlags) -> Result<(Status, P
         !flags.force && matches!(subject, Subject::Member { .. } | Subject::Volume { .. })
     };
     // Without a node, fail at once.
-    client.get("/shoal/v1/status").await?;
+    check_versions(&client.get_as("/shoal/v1/status").await?)?;
     let waited = wait_until_healthy(client, START_GRACE.min(flags.timeout), blocks, |_| None).await;
     interrupt::check()?;
     waited.map_err(|problems| {
@@ -213,6 +214,19 @@ async fn check_start(client: &Client, flags: &UpgradeFlags) -> Result<(Status, P
     let (status, mut known) = observe(client).await?;
     known.retain(|subject, _| !blocks(subject));
     Ok((status, known))
+}
+
+/// An upgraded host would refuse a member from before the previous release, which would split the cluster.
+fn check_versions(status: &Status) -> Outcome {
+    let is_unsupported = |member: &&Member| {
+        health::is_up(member)
+            && member.protocol_version.is_some_and(|version| version < MIN_PROTOCOL_VERSION)
+    };
+    let Some(member) = status.members.iter().find(is_unsupported) else { return Ok(()) };
+    let reason = format!(
+        "it runs a shoal from before {PREVIOUS_RELEASE}. Upgrade all hosts with `shoal node upgrade` of that release first"
+    );
+    Err(not_started(&member.name, &reason))
 }
 
 fn not_started(host: &str, reason: &str) -> Failure {
@@ -305,7 +319,21 @@ async fn upgrade_all(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
     use crate::hosts::UPGRADE_SCRIPT as SCRIPT;
+
+    #[test]
+    fn a_member_from_before_the_previous_release_prevents_the_upgrade() {
+        let check = |state: &str, version: u16| {
+            let member = json!({"name": "h1", "state": state, "protocol_version": version});
+            check_versions(&from_value(json!({"members": [member]})).unwrap())
+        };
+        let unsupported = MIN_PROTOCOL_VERSION - 1;
+        assert!(check("alive", MIN_PROTOCOL_VERSION).is_ok() && check("left", unsupported).is_ok());
+        assert!(check("alive", unsupported).unwrap_err().message.contains("cannot upgrade h1"));
+    }
 
     #[test]
     fn the_staged_files_stay_while_an_activation_is_using_them() {

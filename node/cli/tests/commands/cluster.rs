@@ -166,6 +166,26 @@ async fn a_detached_leave_returns_during_the_handover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_from_before_the_previous_release_is_refused_with_the_upgrade_step() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("node.sock");
+    let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            assert!(client.read(&mut [0; 1024]).await.unwrap() > 0);
+            let head = "HTTP/1.1 200 OK\r\nServer: shoal/0.6.0 (linux)\r\nContent-Length: 2";
+            client.write_all(format!("{head}\r\n\r\n{{}}").as_bytes()).await.unwrap();
+        }
+    });
+    let host = format!("unix://{}", socket.display());
+    let refused = output(env!("CARGO_BIN_EXE_shoal"), &["--host", &host, "status"]).await;
+    assert_eq!((refused.code, refused.out.as_str(), refused.err.lines().count()), (1, "", 1));
+    assert!(refused.err.contains("runs shoal 0.6.0") && refused.err.contains("node upgrade"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unreachable_node_exits_with_4_and_a_hint() {
     let dir = tempfile::tempdir().unwrap();
     let host = format!("unix://{}/none.sock", dir.path().display());

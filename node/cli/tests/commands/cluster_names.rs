@@ -97,7 +97,7 @@ async fn node_add_starts_a_second_cluster_and_keeps_the_default() {
     fs::set_permissions(laptop.path("hosts"), fs::Permissions::from_mode(0o755)).unwrap();
     let set_status = |host: &str, status: Value| {
         let facts = format!(
-            "root=yes\nsystem=Linux\nengine=yes\nunit=yes\nprogram=shoal 9.0.0 (commit 1a2b3c4, protocol 21)\nnode={status}\n"
+            "root=yes\nsystem=Linux\nengine=yes\nunit=yes\nprogram=shoal 9.0.0 (commit 1a2b3c4, protocol 99)\nnode={status}\n"
         );
         fs::write(laptop.path(&format!("probe-{host}")), facts).unwrap();
     };

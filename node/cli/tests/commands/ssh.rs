@@ -135,7 +135,7 @@ async fn a_later_host_inherits_the_network_of_the_cluster_or_gets_a_warning() {
     let node = json!({"node": {"id": BETA.to_string()}});
     for (host, device, own) in [("a", "eth1", ""), ("b", "eth0", ""), ("c", "eth1", "set")] {
         let facts = format!(
-            "root=yes\nsystem=Linux\nengine=yes\nunit=yes\nprogram=shoal 9.0.0 (commit 1a2b3c4, protocol 21)\naddresses=3: {device} inet 10.0.0.2/16\nadvertise={own}\nnode={node}\n"
+            "root=yes\nsystem=Linux\nengine=yes\nunit=yes\nprogram=shoal 9.0.0 (commit 1a2b3c4, protocol 99)\naddresses=3: {device} inet 10.0.0.2/16\nadvertise={own}\nnode={node}\n"
         );
         fs::write(server.dir().join(format!("probe-{host}")), facts).unwrap();
     }

@@ -1,6 +1,6 @@
 //! The JSON bodies of `/shoal/v1`, shared by the daemon and the CLI. docs/reference/api.md describes the keys.
 //!
-//! The CLI may be newer or older than the daemon. A missing key therefore takes its default, unknown keys are ignored,
+//! The CLI and the daemon may be of adjacent releases. A missing key therefore takes its default, unknown keys are ignored,
 //! and states are strings. Times are in RFC 3339 format.
 
 /// Declares response bodies, in which every key may be missing.
@@ -37,6 +37,7 @@ mod releases;
 mod sharing;
 mod stacks;
 mod streams;
+mod versions;
 mod volume_usage;
 
 pub use access::*;
@@ -64,4 +65,5 @@ pub use releases::*;
 pub use sharing::*;
 pub use stacks::*;
 pub use streams::*;
+pub use versions::*;
 pub use volume_usage::*;
