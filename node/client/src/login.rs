@@ -183,11 +183,11 @@ impl Login {
         matches!(self.process.try_wait(), Ok(None))
     }
 
-    /// Returns the program and the arguments that run a command in this connection, with further `options`. The command follows
-    /// them. If the connection has ended, or the server allows no more sessions in it, that ssh logs in by itself.
-    pub fn session(&self, options: &[&str]) -> Vec<String> {
+    /// Returns the program and the arguments that run a command in this connection. The command follows them.
+    /// If the connection has ended, or the server allows no more sessions in it, that ssh logs in by itself.
+    pub fn session(&self) -> Vec<String> {
         let shared = ["-S", &self.control_path, "-oControlMaster=no", "-oClearAllForwardings=yes"];
-        let options = SESSION_OPTIONS.iter().chain(&shared).chain(options);
+        let options = SESSION_OPTIONS.iter().chain(&shared);
         let mut words = self.ssh.clone();
         words.extend(options.map(|option| (*option).to_owned()));
         words.extend(destination_arguments(&self.destination));
@@ -306,7 +306,7 @@ fn copy_messages(mut errors: impl Read, mut output: impl Write) -> bool {
 }
 
 /// Returns the other end of the command's standard input and output. It sees their end only after `command` has been dropped.
-pub(crate) fn connect_standard_streams(command: &mut Command) -> io::Result<UnixStream> {
+fn connect_standard_streams(command: &mut Command) -> io::Result<UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
     command.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs));
     Ok(ours)

@@ -2,16 +2,12 @@
 //!
 //! The command is `shoal ssh-relay SOCKET`. It speaks HTTP/2 on its standard streams, and each connection is a CONNECT stream with
 //! its own flow control. One ssh session thus carries them all, whereas OpenSSH allows only ten sessions in a login.
-//!
-//! shoal 0.5.0 lacks that command. On such a host, each connection is a session that runs `docker system dial-stdio`.
 
 use std::convert::Infallible;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener as StdListener, UnixStream as StdStream};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
@@ -24,13 +20,13 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::fs::File;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
 use crate::BoxError;
-use crate::login::{MARKER, connect_standard_streams};
+use crate::login::MARKER;
 
 /// The argument that makes `shoal` [`serve`]. Clients of other versions depend on it.
 pub const COMMAND: &str = "ssh-relay";
@@ -42,14 +38,6 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = MAX_STREAMS * STREAM_WINDOW_BYTES;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The way to the node's socket.
-pub(crate) enum Carrier {
-    /// The standard streams of a remote command that runs [`serve`].
-    Multiplexed(StdStream),
-    /// A program and its arguments, to be run for each connection. It reports a state, and then copies its standard streams.
-    Sessions(Vec<String>),
-}
-
 /// The local end, which accepts connections until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Relay {
@@ -57,15 +45,16 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Listens at `socket` on a thread of its own, because the command's thread blocks while Compose uses the socket.
-    pub(crate) fn start(socket: &Path, carrier: Carrier) -> io::Result<Self> {
+    /// Listens at `socket` on a thread of its own, because the command's thread blocks while Compose uses the socket. `remote`
+    /// leads to the standard streams of a command that runs [`serve`].
+    pub(crate) fn start(socket: &Path, remote: StdStream) -> io::Result<Self> {
         let listener = StdListener::bind(socket)?;
         let (stop, stopped) = oneshot::channel();
         // After an error, the relay is no longer running, and the next request replaces it.
         thread::Builder::new().spawn(move || -> Result<(), BoxError> {
             create_runtime()?.block_on(async {
                 tokio::select! {
-                    result = carry_all(listener, carrier) => result,
+                    result = carry_all(listener, remote) => result,
                     _ = stopped => Ok(()),
                 }
             })
@@ -88,31 +77,23 @@ fn into_async(stream: StdStream) -> io::Result<UnixStream> {
 }
 
 /// A connection that cannot be carried is closed, as ssh does with a forward. Its client reports that.
-async fn carry_all(listener: StdListener, carrier: Carrier) -> Result<(), BoxError> {
+async fn carry_all(listener: StdListener, remote: StdStream) -> Result<(), BoxError> {
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
-    match carrier {
-        Carrier::Multiplexed(stream) => {
-            let mut builder = ClientBuilder::new(TokioExecutor::new());
-            builder
-                .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .max_local_error_reset_streams(None::<usize>);
-            let (sender, connection) =
-                builder.handshake::<_, Empty<Bytes>>(TokioIo::new(into_async(stream)?)).await?;
-            tokio::spawn(async move {
-                loop {
-                    let local = accept(&listener).await;
-                    tokio::spawn(carry_in_stream(local, sender.clone()));
-                }
-            });
-            Ok(connection.await?)
-        }
-        Carrier::Sessions(words) => loop {
+    let mut builder = ClientBuilder::new(TokioExecutor::new());
+    builder
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_local_error_reset_streams(None::<usize>);
+    let (sender, connection) =
+        builder.handshake::<_, Empty<Bytes>>(TokioIo::new(into_async(remote)?)).await?;
+    tokio::spawn(async move {
+        loop {
             let local = accept(&listener).await;
-            tokio::spawn(carry_in_session(local, words.clone()));
-        },
-    }
+            tokio::spawn(carry_in_stream(local, sender.clone()));
+        }
+    });
+    Ok(connection.await?)
 }
 
 async fn accept(listener: &UnixListener) -> UnixStream {
@@ -133,29 +114,6 @@ async fn carry_in_stream(
     let remote = hyper::upgrade::on(response).await?;
     copy_both_ways(local, TokioIo::new(remote)).await;
     Ok(())
-}
-
-async fn carry_in_session(local: UnixStream, words: Vec<String>) -> io::Result<()> {
-    let (_ssh, stream) = start_session(&words)?;
-    let (mut remote, mut line) = (BufReader::new(into_async(stream)?), Vec::new());
-    while !String::from_utf8_lossy(&line).contains(MARKER) {
-        line.clear();
-        if remote.read_until(b'\n', &mut line).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    copy_both_ways(local, remote).await;
-    Ok(())
-}
-
-fn start_session(words: &[String]) -> io::Result<(tokio::process::Child, StdStream)> {
-    let (program, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut command = Command::new(program);
-    // Ctrl-C must not cut off a change whose response the command awaits.
-    command.args(arguments).stderr(Stdio::null()).process_group(0);
-    let stream = connect_standard_streams(&mut command)?;
-    let child = tokio::process::Command::from(command).kill_on_drop(true).spawn()?;
-    Ok((child, stream))
 }
 
 /// The remote end: carries a client's connections from the standard streams to `socket`, until these streams end.
@@ -231,7 +189,7 @@ mod tests {
             create_runtime().unwrap().block_on(serving)
         });
         near.read_exact(&mut vec![0; format!("{MARKER}relay\n").len()]).unwrap();
-        Relay::start(&directory.join("local"), Carrier::Multiplexed(near)).unwrap()
+        Relay::start(&directory.join("local"), near).unwrap()
     }
 
     fn connect(directory: &Path) -> StdStream {
@@ -279,14 +237,5 @@ mod tests {
         while stream.write_all(&[0; 4096]).is_ok() {}
         stream.read_exact(&mut response).unwrap();
         assert_eq!(&response, b"refused");
-    }
-
-    #[test]
-    fn a_session_carries_a_connection_without_the_output_of_login_scripts() {
-        let directory = tempfile::tempdir().unwrap();
-        let script = format!("printf 'Welcome\\nno newline'; echo {MARKER}ready; exec cat");
-        let carrier = Carrier::Sessions(vec!["sh".to_owned(), "-c".to_owned(), script]);
-        let _relay = Relay::start(&directory.path().join("local"), carrier).unwrap();
-        assert_eq!(exchange(connect(directory.path()), b"request"), b"request");
     }
 }

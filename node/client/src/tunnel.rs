@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use shoal_wire::v1::PREVIOUS_RELEASE;
 use tempfile::TempDir;
 use tokio::sync::{Mutex, oneshot};
 
 use crate::children;
 use crate::login::{Attempt, Login, LoginError, MARKER, SILENCE, create_socket_directory};
-use crate::relay::{self, Carrier, Relay};
+use crate::relay::{self, Relay};
 
 pub const DEFAULT_SOCKET: &str = "/run/shoal/docker.sock";
 const PING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -136,8 +137,7 @@ impl Connection {
         let limit = if attempt == Attempt::Quick { SILENCE } else { PING_TIMEOUT };
         let relay = match state.as_str() {
             "ready" if responds(socket, limit)? => None,
-            "ready" => Some(start_relay(&login, socket, remote, "", limit)?),
-            "sudo" => Some(start_relay(&login, socket, remote, "sudo -n ", limit)?),
+            "ready" | "sudo" => Some(start_relay(&login, socket, remote, limit)?),
             "missing" => {
                 return Err(format!(
                     "no node runs there, because {remote} does not exist. {START_NODE}"
@@ -175,38 +175,26 @@ fn responds(socket: &Path, limit: Duration) -> Result<bool, String> {
     }
 }
 
-/// Asks the [`remote_command`] for a relay, which takes the place of the forward at `socket`. `sudo` is the prefix of commands
-/// that use the `remote` socket. The node must respond within `limit`.
+/// Asks the [`remote_command`] for a relay, which takes the place of the forward at `socket`. The node at the `remote` socket
+/// must respond within `limit`.
 fn start_relay(
     login: &Login,
     socket: &Path,
     remote: &str,
-    sudo: &str,
-    mut limit: Duration,
+    limit: Duration,
 ) -> Result<Relay, TunnelError> {
     let failed = |error: io::Error| format!("cannot start the relay: {error}");
     // If ssh has ended, reading says why.
     let _ = (&login.stream).write_all(b"\n");
-    let carrier = match login.read_state()?.as_str() {
-        "relay" => Carrier::Multiplexed(login.stream.try_clone().map_err(failed)?),
-        "docker" => {
-            let mut words = login.session(&["-oBatchMode=yes"]);
-            words.push(format!(
-                r#"sh -c '{EXTEND_PATH}; echo {MARKER}ready; exec {sudo}"$(command -v docker)" -H "unix://{remote}" system dial-stdio'"#
-            ));
-            // Each session runs the login scripts, which may be slow.
-            limit = PING_TIMEOUT;
-            Carrier::Sessions(words)
-        }
-        _ => {
-            return Err(format!(
-                "ssh cannot forward {remote}, and that host has neither the docker CLI nor a shoal after 0.5.0 to relay it. Check that the node is running, and install the docker CLI there"
-            ).into());
-        }
-    };
+    if login.read_state()? != "relay" {
+        return Err(format!(
+            "ssh cannot forward {remote}, and that host has no shoal {PREVIOUS_RELEASE} or later to relay it. Check that the node is running, and that shoal is on the PATH there"
+        ).into());
+    }
+    let stream = login.stream.try_clone().map_err(failed)?;
     // ssh has not created it if its configuration sets ClearAllForwardings.
     let _ = std::fs::remove_file(socket);
-    let relay = Relay::start(socket, carrier).map_err(failed)?;
+    let relay = Relay::start(socket, stream).map_err(failed)?;
     if responds(socket, limit)? {
         Ok(relay)
     } else {
@@ -214,7 +202,7 @@ fn start_relay(
     }
 }
 
-/// Reports the state of the socket, and waits. After a line of input it becomes the relay, or reports what the host has instead.
+/// Reports the state of the socket, and waits. After a line of input it becomes the relay, or reports that the host has none.
 /// A shoal without the relay exits with 2. The script is a single line, which every login shell passes on.
 fn remote_command(socket: &str) -> String {
     let relay = relay::COMMAND;
@@ -226,8 +214,7 @@ fn remote_command(socket: &str) -> String {
         format!("else s=denied; fi; echo {MARKER}$s; read -r request || exit"),
         format!(r#"if p=$(command -v shoal); then $sudo "$p" {relay} "{socket}" 2>&1"#),
         "[ $? = 2 ] || exit; fi".to_owned(),
-        "if command -v docker >/dev/null; then s=docker; else s=none; fi".to_owned(),
-        format!("echo {MARKER}$s; exec cat"),
+        format!("echo {MARKER}none; exec cat"),
     ];
     format!("sh -c '{}'", script.join("; "))
 }
@@ -273,7 +260,7 @@ mod tests {
             ("exit 255", &address, "ssh has failed"),
             ("echo shoal-socket:denied", &address, "usermod"),
             ("echo Log in as ubuntu; exit 142", &address, "and said: Log in as ubuntu"),
-            ("echo shoal-socket:ready; read -r a; echo shoal-socket:none", &address, "docker CLI"),
+            ("echo shoal-socket:ready; read -r a; echo shoal-socket:none", &address, "to relay it"),
             ("echo shoal-socket:sudo; read -r a; echo shoal-socket:relay", &address, "has stopped"),
         ] {
             let reason = open(ssh, address).unwrap_err();

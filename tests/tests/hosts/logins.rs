@@ -47,11 +47,6 @@ const SET_UP_LAPTOP: &str = r#"
     printf 'FROM shoal/busybox:1\nCOPY index.html /www/\n' >Dockerfile
     echo built >index.html"#;
 
-/// Makes the installed shoal refuse the relay, as version 0.5.0 does.
-const HIDE_RELAY: &str = r#"cd /usr/local/bin; mv shoal shoal-real
-    printf '#!/bin/sh\n[ "$1" != ssh-relay ] || exit 2\nexec /usr/local/bin/shoal-real "$@"\n' >shoal
-    chmod 755 shoal"#;
-
 /// Holds more connections at once than OpenSSH allows sessions in a login.
 const FORWARD_MANY: &str = r#"shoal port-forward web 13000:3000 >/tmp/out & trap 'kill $!; wait' EXIT
     until grep -qs 13000 /tmp/out; do kill -0 $! || exit; sleep 0.1; done
@@ -133,8 +128,6 @@ fn a_sudo_user_builds_and_uses_a_cluster_with_one_login_for_each_command() -> Re
     ensure!(!strict.contains("open failed"), "ssh has reported the refused forward:\n{strict}");
     expect(&bed, USE_OWN_MASTER, 0, 2, "web")?;
 
-    bed.host(0).tool(&["sh", "-ec", HIDE_RELAY])?;
     expect(&bed, "shoal node upgrade server0", 0, 2, "already runs")?;
-    expect(&bed, round_trip, 0, 1, "")?;
     bed.done()
 }

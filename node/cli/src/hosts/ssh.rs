@@ -51,13 +51,13 @@ impl Ssh {
         let mut logins = locked(&self.logins);
         logins.retain_mut(Login::is_open);
         if let Some(login) = logins.iter().find(|login| login.destination() == destination) {
-            return Ok(login.session(&[]));
+            return Ok(login.session());
         }
         if logins.len() >= MAX_LOGINS {
             logins.pop_front();
         }
         let login = Login::hold(&self.command, destination).map_err(|error| error.to_string())?;
-        let words = login.session(&[]);
+        let words = login.session();
         logins.push_back(login);
         Ok(words)
     }

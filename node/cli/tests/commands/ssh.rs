@@ -52,14 +52,10 @@ fn a_remote_command_carries_the_requests_if_ssh_forwards_no_socket() {
     let (output, logins) = run(&node, &line);
     assert!(output.code == 0 && output.out.contains("alpha") && logins == 1, "{output:?}");
 
-    // shoal 0.5.0 has no relay, so the docker CLI is used. This one closes each connection.
     fs::remove_file(node.path("shoal")).unwrap();
     write_script(&node, "shoal", "#!/bin/sh\necho unrecognized subcommand >&2; exit 2");
-    write_script(&node, "docker", "#!/bin/sh\necho \"$*\" >arguments");
     let (output, logins) = run(&node, &line);
-    assert!(output.code == 4 && output.err.contains("has stopped") && logins == 1, "{output:?}");
-    let arguments = fs::read_to_string(node.path("arguments")).unwrap();
-    assert_eq!(arguments, format!("-H {} system dial-stdio\n", node.socket("api.sock")));
+    assert!(output.code == 4 && output.err.contains("to relay it") && logins == 1, "{output:?}");
 }
 
 /// Returns a node that is both of the hosts `a` and `b`. They have a private network on eth1.
