@@ -33,12 +33,8 @@ const dialog = /** @type {HTMLDialogElement} */ (byId("panel"));
 const state = { overview: /** @type {never} */ (null), details: null, usage: null, whatIf: null, panel: null };
 
 /** @returns {Promise<Overview>} */
-async function getOverview(query = "") {
-  const overview = await json(`overview${query}`);
-  if (overview.problems) return overview;
-  // The proxy has failed over to an older node, which serves a page that suits it.
-  location.reload();
-  throw new Error("the node runs an older shoal");
+function getOverview(query = "") {
+  return json(`overview${query}`);
 }
 
 function renderSummary() {

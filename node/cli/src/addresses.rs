@@ -78,7 +78,7 @@ async fn add(client: &Client, flags: AddFlags) -> Outcome {
     };
     let problems = info.problems.join("\n  ");
     match info.holders.as_slice() {
-        [holder] if is_served(&info) => {
+        [holder] if info.is_served => {
             info.problems.iter().for_each(|problem| note(format!("warning: {problem}")));
             print_line(format!("{address} is held by {holder}"))?;
             describe_records(&info).map_or(Ok(()), print_line)
@@ -96,11 +96,6 @@ async fn find(client: &Client, address: &str) -> Result<Option<AddressInfo>, Fai
     Ok(all.into_iter().find(|info| info.address == address))
 }
 
-/// An older node reports only the problems.
-fn is_served(info: &AddressInfo) -> bool {
-    info.is_served || info.holders.len() == 1 && info.problems.is_empty()
-}
-
 /// Returns the address's last state, or `None` if it is gone.
 async fn wait_for_holder(
     client: &Client,
@@ -112,7 +107,7 @@ async fn wait_for_holder(
         let Some(info) = find(client, &address.to_string()).await? else { return Ok(None) };
         let awaits_hook = !matches!(address, Address::Arp(_)) && !info.standbys.is_empty();
         let timeout = if awaits_hook { HOOK_TIMEOUT } else { HOLDER_TIMEOUT };
-        if is_served(&info) || info.is_paused || started.elapsed() >= timeout {
+        if info.is_served || info.is_paused || started.elapsed() >= timeout {
             return Ok(Some(info));
         }
         sleep(POLL_INTERVAL).await;

@@ -47,13 +47,12 @@ pub(crate) async fn run(selection: &Selection, command: ClusterCommand) -> Outco
     }
 }
 
-/// Returns `None` for an older node.
-pub(crate) async fn read_identity(client: &Client) -> Result<Option<ClusterIdentity>, Failure> {
+pub(crate) async fn read_identity(client: &Client) -> Result<ClusterIdentity, Failure> {
     Ok(client.get_as::<WhoAmI>("/shoal/v1/whoami").await?.cluster)
 }
 
 pub(crate) async fn read_name(client: &Client) -> Result<Option<String>, Failure> {
-    Ok(read_identity(client).await?.and_then(|cluster| cluster.name))
+    Ok(read_identity(client).await?.name)
 }
 
 async fn set_name(selection: &Selection, name: String, force: bool) -> Outcome {

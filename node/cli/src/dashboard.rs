@@ -19,7 +19,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use shoal_wire::v1::{DASHBOARD_PATH, DashboardRequest, SessionToken};
 use tokio::net::TcpListener;
 
-use crate::client::{Client, Endpoint, Filters};
+use crate::client::{Client, Endpoint};
 use crate::exit::{Failure, Outcome};
 use crate::output::{note, print_wrapped, stream_line};
 
@@ -130,9 +130,7 @@ async fn handle_request(
     }
     let (path, method) = match (&file, request.method()) {
         (Some(file), &Method::GET) => (format!("/shoal/v1/page/{file}"), Method::GET),
-        (None, method) if is_allowed(method, &path, allows_changes) => {
-            (restrict_events(path), method.clone())
-        }
+        (None, method) if is_allowed(method, &path, allows_changes) => (path, method.clone()),
         _ => return error_response(StatusCode::NOT_FOUND, "not available through the dashboard"),
     };
     if file.is_none() && !has_key(request.headers(), key) {
@@ -172,27 +170,14 @@ fn has_key(headers: &HeaderMap, key: &str) -> bool {
         && provided.iter().zip(key.as_bytes()).fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
 }
 
-/// Whether the dashboard uses this endpoint. The pages of older nodes also read Docker's events.
+/// Whether the dashboard uses this endpoint.
 fn is_allowed(method: &Method, path: &str, allows_changes: bool) -> bool {
     let path = path.split('?').next().unwrap_or_default();
     match DashboardRequest::classify(method.as_str(), path) {
         Some(DashboardRequest::Read) => true,
         Some(DashboardRequest::Action) => allows_changes,
-        _ => method == Method::GET && path == "/events",
+        _ => false,
     }
-}
-
-/// Restricts an events request to cluster events. Engine events expose the command lines of `docker exec` and of health
-/// checks.
-fn restrict_events(path: String) -> String {
-    let (endpoint, query) = path.split_once('?').unwrap_or((&path, ""));
-    if endpoint != "/events" {
-        return path;
-    }
-    let scope = Filters::by("scope", ["swarm"]).to_string();
-    let times =
-        query.split('&').filter(|pair| pair.starts_with("since=") || pair.starts_with("until="));
-    format!("/events?{}", [scope.as_str()].into_iter().chain(times).collect::<Vec<_>>().join("&"))
 }
 
 fn error_response(status: StatusCode, text: &str) -> ProxyResponse {
@@ -214,7 +199,6 @@ mod tests {
             ("GET", "/shoal/v1/load/web"),
             ("POST", "/shoal/v1/plan"),
             ("GET", "/services/abc/logs?stdout=1"),
-            ("GET", "/events?since=5"),
         ] {
             assert!(is_allowed(&method.parse().unwrap(), path, false), "{method} {path}");
         }
@@ -223,6 +207,7 @@ mod tests {
             ("POST", "/services/create"),
             ("DELETE", "/services/abc"),
             ("GET", "/containers/json"),
+            ("GET", "/events?since=5"),
             ("POST", "/shoal/v1/leave"),
             ("POST", "/shoal/v1/session"),
             ("GET", "/services/../shoal/v1/token"),
@@ -243,18 +228,6 @@ mod tests {
         for path in ["/../token?.js", "/shoal/v1/overview", "/a/b.js", "/%2e%2e.js", "/.js", "//"] {
             assert_eq!(static_file(path), None, "{path}");
         }
-    }
-
-    #[test]
-    fn engine_events_are_not_exposed() {
-        let cluster = "/events?filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D";
-        assert_eq!(restrict_events("/events".to_owned()), cluster);
-        let requested = "/events?filters=%7B%7D&since=5&%66ilters=%7B%7D".to_owned();
-        assert_eq!(restrict_events(requested), format!("{cluster}&since=5"));
-        assert_eq!(
-            restrict_events("/shoal/v1/load?hour=true".to_owned()),
-            "/shoal/v1/load?hour=true"
-        );
     }
 
     #[test]

@@ -32,11 +32,6 @@ pub(crate) async fn run(client: &Client, flags: &DoctorFlags) -> Outcome {
         Ok(checks) => checks,
         #[cfg(feature = "node")]
         Err(ClientError::Unreachable { socket, .. }) => check_without_node(&socket, flags).await,
-        Err(error) if error.is_not_found() => {
-            return Err(Failure::failed(
-                "this address belongs to an older shoal or to a Docker engine: upgrade the node, or name another with --host",
-            ));
-        }
         Err(error) => return Err(error.into()),
     };
     // The verdict comes first, because a closed pipe counts as success.

@@ -87,9 +87,7 @@ pub(crate) async fn run(client: &Client, flags: &EventFlags) -> Outcome {
             fetch(client, flags, since, until).await?;
         let missed = std::mem::replace(&mut missing, BTreeSet::from_iter(unresponsive));
         for member in missing.difference(&missed) {
-            note(format!(
-                "warning: {member} did not respond or runs an older shoal, so some events may be missing"
-            ));
+            note(format!("warning: {member} did not respond, so some events may be missing"));
         }
         events.retain(|event| match printed.get(&event.id) {
             // A host's failure is printed again when its replicas have moved.

@@ -137,15 +137,7 @@ pub(crate) async fn wait_for_work(
     limit: Duration,
 ) -> Result<Vec<String>, ClientError> {
     let path = format!("/shoal/v1/members/{id}/work");
-    match wait(limit, async || client.get(&path).await, print_pending).await {
-        Err(error) if error.is_not_found() => {
-            note(
-                "warning: the node is too old to report backups, restores and deploys in progress",
-            );
-            Ok(Vec::new())
-        }
-        remaining => remaining,
-    }
+    wait(limit, async || client.get(&path).await, print_pending).await
 }
 
 async fn hand_over(

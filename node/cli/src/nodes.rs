@@ -11,7 +11,7 @@ use shoal_model::units::format_size;
 use shoal_wire::v1::{Member, MemberPath};
 
 use crate::client::docker::{Receipt, parse};
-use crate::client::{Client, ClientError, Filters, Refusal, url_encode};
+use crate::client::{Client, Filters, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::host::{Failover, Selection};
 use crate::output::{self, Colour, Palette, cores, print_line, short_id};
@@ -221,15 +221,7 @@ async fn run_for_members(client: &Client, command: MemberCommand) -> Outcome {
 /// Asks before the cluster gives up data that only these nodes have.
 async fn confirm_losses(client: &Client, nodes: &[String]) -> Outcome {
     let path = format!("/shoal/v1/removal-losses?{}", Filters::by("node", nodes));
-    let losses: Vec<String> = match client.get_as(&path).await {
-        Err(ClientError::Refused { reason: Refusal::NotFound, .. }) => {
-            vec![
-                "this node runs an older shoal, which cannot tell whether data would be lost"
-                    .to_owned(),
-            ]
-        }
-        response => response?,
-    };
+    let losses: Vec<String> = client.get_as(&path).await?;
     if losses.is_empty() {
         return Ok(());
     }
@@ -357,12 +349,9 @@ fn row(member: &Member) -> Vec<String> {
     ]
 }
 
-/// The members whose packets do not come from their advertised IP address. An older node reports none.
+/// The members whose packets do not come from their advertised IP address.
 pub(crate) async fn list_behind_nat(client: &Client) -> Result<Vec<MemberPath>, Failure> {
-    let mut members: Vec<MemberPath> = match client.get_as("/shoal/v1/paths").await {
-        Err(ClientError::Refused { reason: Refusal::NotFound, .. }) => Vec::new(),
-        response => response?,
-    };
+    let mut members: Vec<MemberPath> = client.get_as("/shoal/v1/paths").await?;
     let ip = |address: &str| address.parse::<SocketAddr>().ok().map(|address| address.ip());
     members
         .retain(|member| member.nat && member.observed.as_deref().and_then(ip) != ip(&member.addr));

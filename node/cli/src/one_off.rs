@@ -98,7 +98,7 @@ pub(crate) async fn run(target: &Target, flags: &RunFlags) -> Outcome {
     outcome
 }
 
-/// Sends a request that never ends, so that the node notices if this process is killed. For an older node, it is the only renewal.
+/// Sends a request that never ends, so that the node notices if this process is killed.
 async fn hold(client: Client, path: String) {
     let heartbeats = stream::unfold(Duration::ZERO, async |delay| {
         sleep(delay).await;

@@ -44,16 +44,13 @@ async fn dismiss(client: &Client, name: &str) -> Outcome {
 }
 
 fn check(status: &Status) -> Outcome {
-    let Some(outages) = &status.outages else {
-        return Err(Failure::failed("this node runs an older shoal, which reports no outages"));
-    };
-    let warnings = warnings(status).len();
-    let code = match (outages.len(), warnings) {
+    let (outages, warnings) = (status.outages.len(), warnings(status).len());
+    let code = match (outages, warnings) {
         (0, 0) => return Ok(()),
         (0, _) => Code::NotConverged,
         _ => Code::Failed,
     };
-    Err(Failure::new(code, format!("outages: {}, warnings: {warnings}", outages.len())))
+    Err(Failure::new(code, format!("outages: {outages}, warnings: {warnings}")))
 }
 
 fn print(status: Status) -> Outcome {
@@ -72,7 +69,7 @@ fn print(status: Status) -> Outcome {
     if check(&status).is_ok() {
         print_line(format!("\n{}", palette.paint(Colour::Green, "No problems found")))?;
     }
-    output::section("Outages", Colour::Red, &outages(&status.outages.unwrap_or_default()))?;
+    output::section("Outages", Colour::Red, &outages(&status.outages))?;
     output::section("Warnings", Colour::Yellow, &warnings)?;
     // They are no warnings, because a cluster may accept requests on only some of its hosts.
     let differences = hosts::describe_differences(&status.members);
@@ -117,7 +114,7 @@ fn summary(status: &Status) -> [(&'static str, String); 5] {
         "ok" => format!("{} {}", node.runtime, node.engine_version),
         _ => format!("{}, not responding", node.runtime),
     };
-    let outages = status.outages.iter().flatten();
+    let outages = status.outages.iter();
     let frozen = outages.filter(|outage| outage.kind == ProblemKind::Frozen.name()).count();
     let running = services.running;
     let frozen = if frozen > 0 { format!(", {frozen} frozen") } else { String::new() };
@@ -171,13 +168,12 @@ mod tests {
     }
 
     #[test]
-    fn the_check_tells_outages_from_warnings_and_fails_if_it_cannot_know() {
+    fn the_check_tells_outages_from_warnings() {
         let code = |status| check(&decode(status).unwrap()).err().map(|failure| failure.code);
         assert_eq!(code(json!({ "outages": [] })), None);
         assert_eq!(code(json!({ "outages": [], "warnings": ["w"] })), Some(Code::NotConverged));
         let outage = json!({ "kind": "host", "subject": "h1", "text": "down" });
         assert_eq!(code(json!({ "outages": [outage], "warnings": ["w"] })), Some(Code::Failed));
-        assert_eq!(code(json!({})), Some(Code::Failed));
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl Roster {
         Some(Self { address, member, cluster, members: members.collect() })
     }
 
-    /// A restored cluster has the id of the original. An older node does not report the lineage, but a restore also removes all
+    /// A restored cluster has the id of the original. A stored roster may lack the lineage, but a restore also removes all
     /// former members.
     pub fn is_same_cluster(&self, other: &Self) -> bool {
         let is_shared = |member: &KnownMember| other.members.iter().any(|one| one.id == member.id);

@@ -117,13 +117,7 @@ pub(crate) async fn read_roster(endpoint: &Endpoint) -> Result<Option<Roster>, C
 }
 
 async fn read_identity(endpoint: &Endpoint) -> Result<ClusterIdentity, ClientError> {
-    let user: WhoAmI = endpoint.get("/shoal/v1/whoami").await?;
-    if let Some(cluster) = user.cluster {
-        return Ok(cluster);
-    }
-    let info: serde_json::Value = endpoint.get("/info").await?;
-    let id = info["Swarm"]["Cluster"]["ID"].as_str().unwrap_or_default().to_owned();
-    Ok(ClusterIdentity { id, ..ClusterIdentity::default() })
+    Ok(endpoint.get::<WhoAmI>("/shoal/v1/whoami").await?.cluster)
 }
 
 /// The meaning of the address that the user has named.

@@ -52,7 +52,7 @@ impl Versioned for LimitResponse {
 pub(super) async fn open_file_limit(gossip: &GossipHandle, node: NodeId) -> Result<u64, String> {
     let request = wire::encode(&PeerRequest::OpenFileLimit).map_err(|error| error.to_string())?;
     let mut reader = gossip.call(node, &request).await.map_err(|error| error.to_string())?;
-    let frame = reader.next().await.ok_or("its version of shoal does not report it")?;
+    let frame = reader.next().await.ok_or("it has closed the stream without a response")?;
     let frame = frame.map_err(|error| error.to_string())?;
     wire::decode::<LimitResponse>(&frame).map_err(|error| error.to_string())?.0
 }
@@ -67,9 +67,8 @@ pub(super) async fn load(
     let mut reader = gossip.call(node, &request).await.map_err(|error| error.to_string())?;
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await;
     let bytes = response.map_err(|_| format!("no response within {RESPONSE_TIMEOUT:?}"))?;
-    // Older versions do not know this request and close the stream without a response.
     let bytes =
-        bytes.ok_or("its version of shoal does not report usage")?.map_err(|e| e.to_string())?;
+        bytes.ok_or("it has closed the stream without a response")?.map_err(|e| e.to_string())?;
     wire::decode(&bytes).map_err(|error| error.to_string())
 }
 
@@ -88,7 +87,7 @@ pub(super) async fn volumes(gossip: &GossipHandle, node: NodeId) -> Option<HostV
     Some(volumes)
 }
 
-/// A member's report of its host; `None` if it does not respond or is too old. A warning is added if its timing profile
+/// A member's report of its host; `None` if it does not respond. A warning is added if its timing profile
 /// differs from this node's `profile`.
 pub(super) async fn report(
     gossip: &GossipHandle,

@@ -99,7 +99,7 @@ pub(super) async fn fetch_on(api: &Api, host: &MemberInfo, image: &str) -> Resul
             let body = body.map_err(|error| error.to_string())?;
             Err(body["message"].as_str().unwrap_or_default().to_owned())
         }
-        status => Err(format!("it responded with {status}, and may run an older shoal")),
+        status => Err(format!("it responded with {status}")),
     }
 }
 

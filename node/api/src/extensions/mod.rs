@@ -73,7 +73,7 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         api.backend.members(),
     );
     let name = api.backend.cluster_identity().await.name;
-    let problems = Some(diagnosis.list());
+    let problems = diagnosis.list();
     let (status, catalog) = (diagnosis.status, &diagnosis.catalog);
     let certificates = status.certificates.into_iter().map(|certificate| v1::Certificate {
         name: certificate.name,
@@ -116,7 +116,7 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         volume_problems: texts(&diagnosis.replication),
         lost_writes: texts(&diagnosis.losses),
         certificates: certificates.collect(),
-        outages: Some(diagnosis.outages.iter().map(v1::Outage::from).collect()),
+        outages: diagnosis.outages.iter().map(v1::Outage::from).collect(),
         warnings: texts(&diagnosis.warnings),
         maintenance: maintenance_pages::list(&api).await,
         hint: api.backend.protection_hint().await,

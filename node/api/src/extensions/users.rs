@@ -205,6 +205,6 @@ fn describe<'g>(
             .authorities()
             .last()
             .map(|authority| to_pem("CERTIFICATE", &authority.certificate)),
-        cluster: Some(cluster),
+        cluster,
     })
 }

@@ -4,16 +4,10 @@ use shoal_wire::v1::UncoveredVolume;
 
 use crate::client::Client;
 use crate::exit::Outcome;
-use crate::output::{self, Colour, note};
+use crate::output::{self, Colour};
 
 pub(super) async fn print_uncovered(client: &Client) -> Outcome {
-    let volumes: Vec<UncoveredVolume> = match client.get_as("/shoal/v1/uncovered-volumes").await {
-        Err(error) if error.is_not_found() => {
-            note("this node runs an older shoal, which does not list the volumes without backups");
-            return Ok(());
-        }
-        response => response?,
-    };
+    let volumes: Vec<UncoveredVolume> = client.get_as("/shoal/v1/uncovered-volumes").await?;
     let describe = |UncoveredVolume { name, services, reason }| {
         if services.is_empty() {
             format!("{name}: {reason}")

@@ -128,24 +128,10 @@ pub(super) async fn transfer_state(
     body: Vec<u8>,
     failed: fn(&dyn std::fmt::Display) -> Failure,
 ) -> Result<Bytes, Failure> {
-    Ok(try_transfer_state(client, path, body, failed).await??)
-}
-
-/// Like [`transfer_state`], for a caller that examines a refusal.
-pub(super) async fn try_transfer_state(
-    client: &Client,
-    path: &str,
-    body: Vec<u8>,
-    failed: fn(&dyn std::fmt::Display) -> Failure,
-) -> Result<Result<Bytes, ClientError>, Failure> {
     let download = async {
-        let response = match client.transfer(Method::POST, path, Full::new(Bytes::from(body))).await
-        {
-            Ok(response) => response,
-            Err(error) => return Ok(Err(error)),
-        };
+        let response = client.transfer(Method::POST, path, Full::new(Bytes::from(body))).await?;
         let body = Limited::new(response.into_body(), backup::MAX_BYTES).collect().await;
-        body.map(|body| Ok(body.to_bytes())).map_err(|error| failed(&error))
+        body.map(|body| body.to_bytes()).map_err(|error| failed(&error))
     };
     timeout(TRANSFER_TIMEOUT, download).await.map_err(|error| failed(&error))?
 }
@@ -193,7 +179,7 @@ pub(super) async fn create(
     file.commit().map_err(|error| failed(&error))?;
     note(format!("wrote {path} ({})", describe(&state)));
     if let Ok(status) = client.get_as::<Status>("/shoal/v1/status").await {
-        for outage in status.outages.iter().flatten() {
+        for outage in &status.outages {
             let is_own_disk =
                 outage.kind == ProblemKind::Disk.name() && outage.subject == status.node.name;
             if is_own_disk || outage.kind == ProblemKind::Host.name() {
@@ -262,9 +248,7 @@ pub(super) async fn upload_state(
 
 pub(super) fn print_next_steps(status: &Status, state: &ClusterState) {
     let kinds = [ProblemKind::Held.name(), ProblemKind::Backup.name()];
-    for outage in
-        status.outages.iter().flatten().filter(|outage| kinds.contains(&outage.kind.as_str()))
-    {
+    for outage in status.outages.iter().filter(|outage| kinds.contains(&outage.kind.as_str())) {
         note(format!("  {}", outage.text));
     }
     for spec in state.records.iter().filter_map(AddressSpec::decode) {

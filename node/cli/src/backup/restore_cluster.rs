@@ -1,6 +1,6 @@
 //! `shoal restore --from`: restores the cluster state with all services held, imports the volumes, and ends the holds.
 //!
-//! The command keeps no state. When it is repeated, the [`Planner`] tells from the node's records what is left to do, and
+//! The command keeps no state. When it is repeated, the [`planner`] tells from the node's records what is left to do, and
 //! [`plan`] makes the decisions.
 //!
 //! A repeated command uses the same backups and skips the finished volumes, but imports a bundle of several volumes
@@ -25,9 +25,8 @@ use shoal_wire::v1::{CLUSTER_RESTORE, Volume};
 
 use self::plan::Import;
 use super::location::read_key;
-use super::planner::{Planner, fetch_progress};
 use super::source::{self, describe_backup};
-use super::{RestoreFlags, file, restore_volume};
+use super::{RestoreFlags, file, planner, restore_volume};
 use crate::client::Client;
 use crate::client::docker::Service;
 use crate::exit::{Failure, Outcome};
@@ -39,9 +38,7 @@ use crate::volumes::way_back::Attempt;
 pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -> Outcome {
     let target = Target { location: flags.s3.location(location)?, key: read_key(&flags.key_file)? };
     let repository = super::relay::open_named(client, &target).await?;
-    // This fails on an older node, which would ignore the holds.
-    source::fetch_targets(client).await?;
-    let (progress, planner) = fetch_progress(client).await?;
+    let progress = planner::fetch_progress(client).await?;
     let current = file::fetch_state(client).await?;
     let at = flags.time.at.or(progress.until);
     let listing = source::list_for_restore(&repository, &flags.time.history()).await?;
@@ -50,14 +47,14 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
     let chunks: Vec<Bytes> = repository.read(backup, 0).try_collect().await?;
     let state = ClusterState::decode(&chunks.concat()).map_err(|error| unusable(backup, &error))?;
 
-    let saved = planner.read_progress(client, &state).await?;
+    let saved = planner::read_progress(client, &state).await?;
     if current.continues(&state.origin()) {
         plan::check_repeat(&progress, &saved, flags.hold)?;
         note("the cluster state has already been restored: continuing with the volumes");
     } else {
         let (plan, notes) = plan::plan_holds(&listing, &saved, until, flags.hold);
         notes.iter().for_each(note);
-        restore_state(client, planner, backup, &state, &plan).await?;
+        restore_state(client, backup, &state, &plan).await?;
     }
     // The restore of the state replaces all records, so this one comes after it. The holds cover the moment in between.
     let tracker = Tracker::begin(client, describe_operation(backup, until, flags)).await;
@@ -118,7 +115,7 @@ async fn restore_volumes_and_resume(
 ) -> Outcome {
     check_no_compose(client).await?;
     restore_volumes(client, repository, listing, until).await?;
-    let (progress, _) = fetch_progress(client).await?;
+    let progress = planner::fetch_progress(client).await?;
     for service in progress.held {
         client.post(&format!("/shoal/v1/services/{service}/resume"), &Value::Null).await?;
     }
@@ -127,7 +124,7 @@ async fn restore_volumes_and_resume(
 
 /// Compose may have stood in for the lost cluster, and then has newer data than the backups.
 async fn check_no_compose(client: &Client) -> Outcome {
-    let (progress, _) = fetch_progress(client).await?;
+    let progress = planner::fetch_progress(client).await?;
     let mut held = client.services().await?;
     held.retain(|service| progress.starts_services && progress.held.contains(&service.id));
     let specs = Vec::from_iter(held.iter().map(Service::fields));
@@ -151,12 +148,11 @@ fn unusable(backup: &Manifest, error: &dyn std::fmt::Display) -> Failure {
 
 async fn restore_state(
     client: &Client,
-    planner: Planner,
     backup: &Manifest,
     state: &ClusterState,
     plan: &RestorePlan,
 ) -> Outcome {
-    let held = planner.hold_services(client, state, plan).await;
+    let held = planner::hold_services(client, state, plan).await;
     let held = held.map_err(|error| Failure { code: error.code, ..unusable(backup, &error) })?;
     file::upload_state(client, state, held).await?;
     note(format!("restored the cluster state from {}", describe_backup(backup)));
@@ -170,7 +166,7 @@ async fn restore_volumes(
     listing: &Listing,
     until: Wall,
 ) -> Outcome {
-    let (progress, _) = fetch_progress(client).await?;
+    let progress = planner::fetch_progress(client).await?;
     let mut failed = Vec::new();
     for Import { volume, source, is_required } in plan::plan_imports(listing, &progress, until) {
         let Some((backup, index)) = source else {

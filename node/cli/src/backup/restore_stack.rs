@@ -301,15 +301,7 @@ impl Restore<'_> {
         let token = ClusterState::decode(&bytes).map_err(|error| unreadable(&error))?.token;
         let [stack, name] = [self.request.stack, self.request.name].map(url_encode);
         let path = format!("/shoal/v1/restore/stack?stack={stack}&name={name}");
-        let response = match file::try_transfer_state(self.client, &path, bytes, unreadable).await?
-        {
-            Err(error) if error.is_not_found() => {
-                return Err(Failure::failed(
-                    "the node runs an older shoal, which cannot restore a stack: upgrade it, or use `shoal volume restore`. Nothing was changed",
-                ));
-            }
-            response => response?,
-        };
+        let response = file::transfer_state(self.client, &path, bytes, unreadable).await?;
         let saved = serde_json::from_slice(&response).map_err(|error| unreadable(&error))?;
         Ok(BackedUpStack { backup, saved, vault: Vault::new(&Zeroizing::new(token.secrets_key())) })
     }

@@ -66,7 +66,7 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
             check_not_shrunk(&listing, backup)?;
         }
     }
-    let (progress, _) = planner::fetch_progress(client).await?;
+    let progress = planner::fetch_progress(client).await?;
     let specs = Vec::from_iter(client.services().await?.iter().map(Service::fields));
     let request = Request::new(volume, flags.time.at, &listing, backup, &progress, &specs)?;
     if request.saved.len() > 1 || flags.stop {

@@ -314,12 +314,8 @@ pub(super) async fn run_now(
             continue;
         };
         let path = format!("{}/run?stack={}", target_path(name), url_encode(stack));
-        match client.post_as::<RequestedBackups>(&path, &json!({})).await?.series {
-            Some(series) => drop(requested.insert(name.clone(), series)),
-            None => {
-                note(format!("the node runs an older shoal, which backs up all stacks to {name}"))
-            }
-        }
+        let RequestedBackups { series, .. } = client.post_as(&path, &json!({})).await?;
+        requested.extend(series.map(|series| (name.clone(), series)));
     }
     let results = tokio::select! {
         results = wait_for_results(client, &names, &requested) => results,

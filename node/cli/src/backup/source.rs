@@ -21,7 +21,7 @@ use super::history::History;
 use super::location::{S3Flags, read_key};
 use super::relay;
 use super::schedule::{SERIES, TARGETS};
-use crate::client::{Client, decode};
+use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
 
@@ -71,12 +71,7 @@ fn parse_time(text: &str) -> Result<Wall, String> {
 }
 
 pub(super) async fn fetch_targets(client: &Client) -> Result<BTreeMap<String, Target>, Failure> {
-    match client.post("/shoal/v1/backup-credentials", &Value::Null).await {
-        Err(error) if error.is_not_found() => {
-            Err(Failure::failed("the node runs an older shoal without backup targets: upgrade it"))
-        }
-        response => Ok(decode(response?)?),
-    }
+    Ok(client.post_as("/shoal/v1/backup-credentials", &Value::Null).await?)
 }
 
 /// The name of a target has neither of these characters.

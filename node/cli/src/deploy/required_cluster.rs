@@ -25,16 +25,13 @@ pub(super) async fn check(client: &Client, model: &Value) -> Outcome {
     let choose = "Choose a cluster from `shoal cluster ls` with --context";
     let naming = format!("an admin can run `shoal cluster name {required}`");
     let problem = match clusters::read_identity(client).await? {
-        Some(ClusterIdentity { name: Some(name), .. }) if name == required => return Ok(()),
-        Some(ClusterIdentity { name: Some(name), .. }) => format!("is in cluster {name}. {choose}"),
-        Some(ClusterIdentity { restored_from: Some(original), .. }) => format!(
+        ClusterIdentity { name: Some(name), .. } if name == required => return Ok(()),
+        ClusterIdentity { name: Some(name), .. } => format!("is in cluster {name}. {choose}"),
+        ClusterIdentity { restored_from: Some(original), .. } => format!(
             "is in a cluster that was restored from a backup of {original}, and has no name. Unless it is a drill, {naming}"
         ),
-        Some(_) => {
+        _ => {
             format!("is in a cluster without a name. {choose}. If this is the one, {naming}")
-        }
-        None => {
-            "runs an older shoal, which does not report its cluster's name. Upgrade it".to_owned()
         }
     };
     Err(Failure::failed(format!(

@@ -88,12 +88,6 @@ impl Cluster {
             )));
         }
         let JoinToken { settings, advertise, .. } = client.get_as(TOKEN_PATH).await?;
-        if settings.is_none() && flags.config.is_none() {
-            note(format!(
-                "warning: {} runs an older shoal, so its settings are not copied. Pass --config if it has any",
-                status.node.name
-            ));
-        }
         let settings = settings.unwrap_or_default();
         if let (Some(_), Some(ca)) = (&flags.letsencrypt, settings.get("acme"))
             && ca != "letsencrypt"

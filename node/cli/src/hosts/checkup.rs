@@ -27,7 +27,7 @@ pub(super) struct Verdict {
     pub(super) remark: Option<String>,
 }
 
-/// A host that cannot be checked, such as one with an old shoal, gets a warning.
+/// A host that cannot be checked gets a warning.
 pub(super) async fn run(login: &SshTarget, probe: &HostProbe) -> Verdict {
     let (host, binary) = (&login.destination, shell_quote(probe.path().unwrap_or(INSTALL_PATH)));
     // Any finding is an exit code other than 0.

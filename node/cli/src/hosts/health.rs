@@ -81,7 +81,7 @@ pub(super) fn problems(status: &Status, volumes: &[Volume]) -> Problems {
             problems.insert(Subject::Volume { name: name.clone() }, text);
         }
     }
-    for outage in status.outages.iter().flatten() {
+    for outage in &status.outages {
         let (name, kind) = (outage.subject.clone(), outage.kind.clone());
         let subject = match kind.as_str() {
             "service-down" | "service-degraded" | "frozen" => Subject::Workload { name, kind },

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use membership::wire::{MIN_PROTOCOL_VERSION, PREVIOUS_RELEASE};
 use serde::Deserialize;
-use shoal_model::io::problem::{ProblemKind, decode};
+use shoal_model::io::problem::ProblemKind;
+use shoal_wire::v1::Problem;
 
 use super::release::Version;
 use crate::client::docker::parse;
@@ -20,7 +21,7 @@ struct NodeStatus {
     node: Identified,
     members: Vec<Addressed>,
     services: ServiceCount,
-    warnings: Vec<String>,
+    problems: Vec<Problem>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -200,9 +201,9 @@ impl HostProbe {
 
     /// Fails if its node knows that it was removed from its cluster.
     pub(crate) fn check_not_removed(&self) -> Result<(), String> {
-        let mut warnings = self.node.iter().flat_map(|status| &status.warnings);
-        let removal = warnings.find(|text| decode::warning(text).kind == ProblemKind::Removed);
-        removal.cloned().map_or(Ok(()), Err)
+        let mut problems = self.node.iter().flat_map(|status| &status.problems);
+        let removal = problems.find(|problem| problem.kind == ProblemKind::Removed.name());
+        removal.map_or(Ok(()), |problem| Err(problem.text.clone()))
     }
 
     /// Whether its node has peers or services, and so cannot join another cluster.

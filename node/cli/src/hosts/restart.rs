@@ -67,11 +67,7 @@ pub(super) fn describe_absence(before: &Member, status: &Status) -> Option<Strin
 pub(super) async fn observe(client: &Client) -> Result<(Status, Problems), ClientError> {
     let status: Status = client.get_as("/shoal/v1/status").await?;
     let volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
-    let addresses: Vec<AddressInfo> = match client.get_as("/shoal/v1/addresses").await {
-        // An older node has none.
-        Err(error) if error.is_not_found() => Vec::new(),
-        response => response?,
-    };
+    let addresses: Vec<AddressInfo> = client.get_as("/shoal/v1/addresses").await?;
     let mut problems = health::problems(&status, &volumes);
     problems.extend(health::address_problems(&status, &addresses));
     Ok((status, problems))

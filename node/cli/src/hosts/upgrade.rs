@@ -203,7 +203,7 @@ async fn check_start(client: &Client, flags: &UpgradeFlags) -> Result<(Status, P
         !flags.force && matches!(subject, Subject::Member { .. } | Subject::Volume { .. })
     };
     // Without a node, fail at once.
-    check_versions(&client.get_as("/shoal/v1/status").await?)?;
+    client.get("/shoal/v1/status").await?;
     let waited = wait_until_healthy(client, START_GRACE.min(flags.timeout), blocks, |_| None).await;
     interrupt::check()?;
     waited.map_err(|problems| {
@@ -212,6 +212,7 @@ async fn check_start(client: &Client, flags: &UpgradeFlags) -> Result<(Status, P
         ))
     })?;
     let (status, mut known) = observe(client).await?;
+    check_versions(&status)?;
     known.retain(|subject, _| !blocks(subject));
     Ok((status, known))
 }

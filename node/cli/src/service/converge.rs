@@ -404,7 +404,7 @@ impl HiddenReplacement {
     }
 }
 
-/// The wait goes on without it, so an error, such as that of an older node, is ignored.
+/// The wait goes on without it, so an error is ignored.
 async fn read_reported_progress(client: &Client, id: &str) -> Option<ServiceProgress> {
     let path = format!("/shoal/v1/services/{id}/progress");
     client.get_as::<Vec<ServiceProgress>>(&path).await.ok()?.pop()

@@ -128,7 +128,7 @@ impl FoundVolumes {
             return Ok(());
         }
         Err(Failure::not_converged(format!(
-            "volumes may be left on {}: run the command again when these hosts are up, and upgrade any that runs an older shoal",
+            "volumes may be left on {}: run the command again when these hosts are up",
             self.silent.join(", ")
         )))
     }

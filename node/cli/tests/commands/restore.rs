@@ -1,10 +1,7 @@
 //! Reading and restoring from a backup target, with nodes that have no volumes.
 
 use std::collections::BTreeSet;
-use std::io::{self, BufRead, BufReader, Read};
-use std::net::Shutdown;
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::{fs, thread};
+use std::fs;
 
 use membership::time::Wall;
 use serde_json::Value;
@@ -18,33 +15,6 @@ fn create_location(node: &RealNode) -> String {
     fs::create_dir(node.path("target")).unwrap();
     fs::write(node.path("key"), "k".repeat(32)).unwrap();
     format!("{} --key-file {}", node.path("target").display(), node.path("key").display())
-}
-
-/// Serves the node's API without the routes that protocol 21 has added for restores, and returns the flag that selects it.
-fn serve_as_older_node(node: &RealNode) -> String {
-    let (listener, api) =
-        (UnixListener::bind(node.path("older.sock")).unwrap(), node.path("api.sock"));
-    thread::spawn(move || {
-        // The client opens a connection for each request.
-        for client in listener.incoming().flatten() {
-            let (mut to_client, mut line) = (client.try_clone().unwrap(), String::new());
-            let mut from_client = BufReader::new(client);
-            from_client.read_line(&mut line).unwrap();
-            let line = line.replace("/shoal/v1/restore/", "/shoal/v1/unknown/");
-            let Ok(mut to_node) = UnixStream::connect(&api) else { continue };
-            let mut from_node = to_node.try_clone().unwrap();
-            // An error ends the connection, which the client reports.
-            thread::spawn(move || {
-                let _ = io::copy(&mut line.as_bytes().chain(from_client), &mut to_node);
-                let _ = to_node.shutdown(Shutdown::Write);
-            });
-            thread::spawn(move || {
-                let _ = io::copy(&mut from_node, &mut to_client);
-                let _ = to_client.shutdown(Shutdown::Both);
-            });
-        }
-    });
-    format!("--host {}", node.socket("older.sock"))
 }
 
 #[test]
@@ -61,12 +31,8 @@ fn a_restore_resumes_schedules_unless_it_is_a_drill() {
     old.ok("backup run");
     old.refuses(&restore, "running cluster");
     old.refuses("backup ls --from other", "with --from: nas");
-    for (flag, is_held, is_older) in
-        [("", false, false), ("--hold", true, false), ("--hold", true, true)]
-    {
+    for (flag, is_held) in [("", false), ("--hold", true)] {
         let new = RealNode::new("new", "");
-        let host = if is_older { serve_as_older_node(&new) } else { String::new() };
-        let restore = format!("{host} {restore}");
         new.refuses(&format!("{restore} --at 1d"), "no backup of cluster state taken by");
         let restored = new.run(&format!("{restore} {flag}"));
         assert!(restored.code == 0 && restored.out.contains("services: 1"), "{}", restored.err);

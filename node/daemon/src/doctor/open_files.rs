@@ -45,7 +45,7 @@ async fn measure(node: &LocalNode, host: NodeId) -> Result<u64, String> {
     }
 }
 
-/// A host that cannot be measured is named, but causes no warning: it usually has an older shoal.
+/// A host that cannot be measured is named, but causes no warning.
 fn compare(hosts: Vec<(String, Result<u64, String>)>) -> Check {
     let mut groups: BTreeMap<Result<u64, String>, Vec<String>> = BTreeMap::new();
     for (name, limit) in hosts {
@@ -79,12 +79,12 @@ mod tests {
     #[test]
     fn only_limits_that_are_known_to_differ_cause_a_warning() {
         let check = |second: u64| {
-            let hosts = [("c", Ok(1_024)), ("b", Ok(second)), ("a", Err("too old".to_owned()))];
+            let hosts = [("c", Ok(1_024)), ("b", Ok(second)), ("a", Err("timed out".to_owned()))];
             compare(hosts.map(|(name, limit)| (name.to_owned(), limit)).into())
         };
         let (same, different) = (check(1_024), check(65_536));
         assert_eq!((same.result.as_str(), different.result.as_str()), (Check::OK, Check::WARNING));
-        assert!(same.text.ends_with("1024 on b, c; unknown on a (too old)"), "{}", same.text);
+        assert!(same.text.ends_with("1024 on b, c; unknown on a (timed out)"), "{}", same.text);
         assert!(different.text.contains("1024 on c; 65536 on b; unknown"), "{}", different.text);
     }
 }

@@ -101,8 +101,7 @@ responses! {
         pub user: String,
         pub grants: Vec<String>,
         pub ca: Option<String>,
-        /// `None` from an older daemon.
-        pub cluster: Option<ClusterIdentity>,
+        pub cluster: ClusterIdentity,
     }
 
     pub struct Namespace {

@@ -35,15 +35,15 @@ responses! {
         /// What the failovers of the last day have lost. These are no current problems.
         pub lost_writes: Vec<String>,
         pub certificates: Vec<Certificate>,
-        /// Sorted by kind. `None` from a daemon that does not report outages.
-        pub outages: Option<Vec<Outage>>,
+        /// Sorted by kind.
+        pub outages: Vec<Outage>,
         pub warnings: Vec<String>,
         /// The stacks that show a maintenance page. That is intended, and so no warning.
         pub maintenance: Vec<MaintenancePage>,
         /// Advice that is no problem.
         pub hint: Option<String>,
-        /// The messages above, each with its kind. `None` from a daemon that does not report kinds.
-        pub problems: Option<Vec<Problem>>,
+        /// The messages above, each with its kind.
+        pub problems: Vec<Problem>,
     }
 
     pub struct Cluster {
@@ -178,11 +178,11 @@ responses! {
         /// The lifetime of a single-use token.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub minutes: Option<u64>,
-        /// With the join token: this node's settings that a new member should get too. `None` from an older daemon.
+        /// With the join token: this node's settings that a new member should get too.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub settings: Option<BTreeMap<String, String>>,
-        /// With the join token: the interface or the range that this node advertises. It is not among the `settings`, because an
-        /// older CLI would pass it to a node that does not start with it.
+        /// With the join token: the interface or the range that this node advertises. It is not among the `settings`, because a
+        /// new host may lack it.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub advertise: Option<String>,
     }
@@ -241,7 +241,7 @@ responses! {
 
     pub struct StandbyCopy {
         pub host: String,
-        /// Like `status`, in the released wording. Older daemons send only this.
+        /// Like `status`, in a fixed wording for scripts.
         pub state: String,
         pub status: Option<String>,
         pub healthy: bool,

@@ -17,7 +17,7 @@ responses! {
     pub struct ClusterIdentity {
         /// A restored cluster has the id of the one that took the backup.
         pub id: String,
-        /// Changes with each restore, and is empty before the first. `None` if an older daemon does not report it.
+        /// Changes with each restore, and is empty before the first. `None` only in a roster that a client has stored without it.
         pub lineage: Option<String>,
         pub name: Option<String>,
         /// The name in the backup that this cluster was restored from, until it gets a name itself.

@@ -19,7 +19,7 @@ pub struct PlanRequest {
     pub add_labels: Vec<NodeLabel>,
     pub remove_labels: Vec<NodeLabel>,
     pub scale: BTreeMap<String, u64>,
-    /// A multiple of the current load. Older daemons reject this key.
+    /// A multiple of the current load.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub load: Option<f64>,
 }

@@ -1,6 +1,6 @@
 //! The problems of the status and of the dashboard, each with its kind.
 
-use shoal_model::io::problem::{self, Listing, ProblemKind, decode};
+use shoal_model::io::problem::{self, Listing, ProblemKind};
 
 use super::{Outage, Status};
 
@@ -59,12 +59,7 @@ impl Status {
     }
 
     fn has_kind(&self, warning: &str, kind: ProblemKind) -> bool {
-        match &self.problems {
-            Some(all) => {
-                all.iter().any(|problem| problem.kind == kind.name() && problem.text == warning)
-            }
-            None => decode::kind_of_warning(warning, &self.lost_writes) == kind,
-        }
+        self.problems.iter().any(|problem| problem.kind == kind.name() && problem.text == warning)
     }
 }
 
@@ -100,13 +95,9 @@ mod tests {
     }
 
     #[test]
-    fn the_wording_of_a_warning_counts_only_if_the_node_sends_no_kinds() {
-        let (old, new) = ("this node was removed from the cluster and runs no tasks", "it is out");
-        let older: Status = from_value(json!({ "warnings": [new, old] })).unwrap();
-        assert_eq!(older.removal().unwrap(), old);
-        let problems = json!([{ "kind": "removed", "text": new }]);
-        let newer: Status =
-            from_value(json!({ "warnings": [old, new], "problems": problems })).unwrap();
-        assert_eq!(newer.removal().unwrap(), new);
+    fn a_removal_is_recognised_by_its_kind() {
+        let problems = json!([{ "kind": "removed", "text": "it is out" }]);
+        let status = json!({ "warnings": ["the disk is full", "it is out"], "problems": problems });
+        assert_eq!(from_value::<Status>(status).unwrap().removal().unwrap(), "it is out");
     }
 }

@@ -116,7 +116,7 @@ responses! {
 
     pub struct HostVolumeUsage {
         pub host: String,
-        /// `None` if the host has not responded, or runs an older version.
+        /// `None` if the host has not responded.
         pub usage: Option<VolumeUsage>,
     }
 
@@ -150,7 +150,7 @@ responses! {
     pub struct HostLeftovers {
         pub id: String,
         pub host: String,
-        /// `None` if the host does not respond, or runs an older version.
+        /// `None` if the host does not respond.
         pub found: Option<Leftovers>,
     }
 

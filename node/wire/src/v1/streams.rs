@@ -1,7 +1,7 @@
 //! How a client tells the end of a stream from a break.
 
 /// In a request that upgrades to a container's input and output, this header asks for *chunked* output. The container's node repeats
-/// it in its response if it complies, which an older node does not.
+/// it in its response if it complies.
 ///
 /// Each chunk is a length of four bytes, big-endian, and that many bytes of the engine's output. An empty chunk ends the output. Nodes
 /// in between pass the chunks on unchanged, so a break anywhere on the way leaves the output without its end.

@@ -22,7 +22,6 @@ pub struct LocalVolume {
     pub is_of_project: bool,
     /// The running containers outside the cluster that may write it, unless they declare that.
     pub containers: Vec<String>,
-    /// `None` before protocol 22.
     #[serde(default)]
     pub image: Option<ImageState>,
 }

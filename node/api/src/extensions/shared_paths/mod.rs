@@ -188,9 +188,7 @@ async fn ask_host(
     } else if member.state.holds_claims() {
         let query = serde_urlencoded::to_string([("paths", serde_json::json!(paths).to_string())]);
         let url = format!("{LOCAL_PATH}?{}", query.unwrap_or_default());
-        peers::get(api, member.id, &url)
-            .await
-            .ok_or("the node has not responded, or runs an older shoal")
+        peers::get(api, member.id, &url).await.ok_or("the node has not responded")
     } else {
         Err("the host is down")
     };

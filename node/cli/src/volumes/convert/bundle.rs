@@ -43,7 +43,7 @@ impl Bundle {
         })?;
         let owner = volume.owner.clone().ok_or_else(|| {
             Failure::failed(format!(
-                "volume {name} can be converted only while a service runs on it. If one does, this node runs an older shoal: upgrade it"
+                "volume {name} can be converted only while a service runs on it"
             ))
         })?;
         let named = volume.clone();
@@ -78,11 +78,13 @@ impl Bundle {
     pub(super) fn image(&self, host: &str, volume: &str) -> Result<&ImageState, String> {
         let found = self.hosts.iter().find(|other| other.host == host);
         let usage = found.and_then(|found| found.usage.as_ref());
-        let usage =
-            usage.ok_or_else(|| format!("{host} does not respond, or runs an older shoal"))?;
+        let usage = usage.ok_or_else(|| format!("{host} does not respond"))?;
         let local = usage.volumes.get(volume);
         let local = local.ok_or_else(|| format!("{host} has no copy of volume {volume} yet"))?;
-        local.image.as_ref().ok_or_else(|| format!("{host} runs an older shoal: upgrade it"))
+        local
+            .image
+            .as_ref()
+            .ok_or_else(|| format!("{host} has not reported the state of volume {volume}"))
     }
 
     pub(super) fn is_converted(&self, host: &str) -> bool {

@@ -106,7 +106,7 @@ fn whatever_would_stop_the_conversion_is_refused_before_it_begins() {
     let cases: [(Change, &str); 11] = [
         (|bundle, _| image(bundle, 0).obstacle = Some("no btrfs".into()), "h0 cannot keep"),
         (|bundle, _| image(bundle, 1).available_bytes = 7 * GIB, "h1 needs 8 GiB"),
-        (|bundle, _| local(bundle, 1).image = None, "h1 runs an older shoal"),
+        (|bundle, _| local(bundle, 1).image = None, "h1 has not reported"),
         (|bundle, _| bundle.hosts[0].usage = None, "h0 does not respond"),
         (|bundle, _| bundle.volumes[0].copies.clear(), "no standby copy"),
         (|bundle, _| bundle.volumes[0].copies[0].behind_ms = None, "h1 is not in sync"),
