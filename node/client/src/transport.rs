@@ -450,7 +450,6 @@ async fn send_over(
     let request = request
         .header("Host", "shoal")
         .header("User-Agent", PRODUCT)
-        .header("User-Agent", concat!("shoal/", env!("CARGO_PKG_VERSION")))
         .body(body)
         .map_err(|error| ClientError::Interrupted(error.to_string()))?;
     sender.send_request(request).await.map_err(broken)
