@@ -310,15 +310,18 @@ fn a_deploy_is_announced_once_and_only_to_a_target_that_had_asked() {
 }
 
 #[test]
-fn an_older_member_sees_no_recent_kind_and_its_write_loses_no_recovery() {
+fn a_stored_log_with_recent_kinds_loses_no_recovery() {
     let mut cluster = with_outage(2);
     cluster.view.alerts.push(alert(Address, "192.0.2.7"));
     assert_eq!(cluster.pass(60), ["0: firing 192.0.2.7, firing web"]);
     let mut stored = serde_json::to_value(cluster.log().clone()).unwrap();
     assert_eq!(serde_json::from_value::<DeliveryLog>(stored.clone()).unwrap(), *cluster.log());
 
-    stored.as_object_mut().unwrap().remove("recent_kinds");
-    assert!(!stored.to_string().contains("address"), "{stored}");
+    let is_address = |entry: &mut serde_json::Value| entry.to_string().contains("192.0.2.7");
+    let entries = stored["entries"].as_array_mut().unwrap();
+    let recent_kinds = Vec::from_iter(entries.extract_if(.., is_address));
+    assert_eq!(recent_kinds.len(), 1);
+    stored["recent_kinds"] = recent_kinds.into();
     *cluster.log() = serde_json::from_value(stored).unwrap();
     assert_eq!(cluster.pass(60), NONE);
     assert_eq!(cluster.log().entries.len(), 2);

@@ -13,7 +13,7 @@ use super::AlertKey;
 const MAX_RESOLVED: usize = 100;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredLog", into = "StoredLog")]
+#[serde(from = "StoredLog")]
 pub struct DeliveryLog {
     pub v: u16,
     /// The number of the last delivered message.
@@ -26,25 +26,16 @@ pub struct DeliveryLog {
     pub failure: Option<DeliveryFailure>,
 }
 
-/// An older member would write the entries of recent kinds back as unknown ones, which no member resolves, and the two versions
-/// would keep correcting each other. It drops a key of their own instead, and the others write that back once.
-#[derive(Serialize, Deserialize)]
+/// Up to 0.7.0, the entries of some kinds were stored under a key of their own.
+#[derive(Deserialize)]
 struct StoredLog {
     v: u16,
     sequence: u64,
     pruned: u64,
     entries: Vec<LogEntry>,
     failure: Option<DeliveryFailure>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     recent_kinds: Vec<LogEntry>,
-}
-
-impl From<DeliveryLog> for StoredLog {
-    fn from(DeliveryLog { v, sequence, pruned, entries, failure }: DeliveryLog) -> Self {
-        let (recent_kinds, entries): (Vec<_>, Vec<_>) =
-            entries.into_iter().partition(|entry| entry.key.kind.is_recent());
-        Self { v, sequence, pruned, entries, failure, recent_kinds }
-    }
 }
 
 impl From<StoredLog> for DeliveryLog {

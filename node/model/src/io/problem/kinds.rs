@@ -256,31 +256,6 @@ impl AlertKind {
         matches!(self, Self::Deploy | Self::DeployFailed)
     }
 
-    /// Whether members of protocol 20 would read it as [`Self::Unknown`].
-    pub(crate) fn is_recent(self) -> bool {
-        match self {
-            Self::Address | Self::Deploy | Self::DeployFailed => true,
-            Self::Host
-            | Self::Engine
-            | Self::Disk
-            | Self::DataLoss
-            | Self::ServiceDown
-            | Self::CrashLoop
-            | Self::ServiceDegraded
-            | Self::Held
-            | Self::Unfinished
-            | Self::UpdatePaused
-            | Self::Job
-            | Self::Backup
-            | Self::UnprotectedVolume
-            | Self::UnprotectedImage
-            | Self::Certificate
-            | Self::HostWarning
-            | Self::Notification
-            | Self::Unknown => false,
-        }
-    }
-
     /// Names the problem without a verb, so that it also suits a recovery. A resolved alert has no `text`.
     pub fn title(self, subject: &str, instance: &str, text: Option<&str>) -> String {
         match self {
