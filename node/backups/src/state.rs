@@ -143,10 +143,8 @@ pub fn split_header(file: &[u8]) -> Result<(Option<Origin>, &[u8]), BackupError>
 
 /// Tells why a file does not begin with a known header.
 fn diagnose_header(file: &[u8]) -> BackupError {
-    // This drops a byte-order mark, and the padding of UTF-16.
-    let ascii =
-        Vec::from_iter(file.iter().copied().take(128).filter(|byte| (1..128).contains(byte)));
-    let Some(rest) = ascii.trim_ascii_start().strip_prefix(FILE_PREFIX) else {
+    let start = shoal_files::decode_lossy(file.get(..128).unwrap_or(file));
+    let Some(rest) = start.as_bytes().strip_prefix(FILE_PREFIX) else {
         return BackupError::NotABackup;
     };
     match rest {

@@ -1,4 +1,4 @@
-//! Crash-safe file writes, tolerant text decoding, the mount table, and a clock that counts suspended time.
+//! Crash-safe file writes, text decoding, the mount table, and a clock that counts suspended time.
 //!
 //! All state that must survive a power failure is written through [`AtomicFile`]. All user-written files (settings,
 //! tokens, scenarios) are read through [`text`].
@@ -13,4 +13,4 @@ pub use atomic::drop_page_cache;
 pub use atomic::{AtomicFile, write_atomic};
 pub use clock::since_boot;
 pub use mount_table::{Mount, unescape_path};
-pub use text::{TextError, decode, read_bytes, read_text, unindent, with_hidden_char_hint};
+pub use text::{TextError, decode, decode_lossy, read_pem, read_text, unindent};

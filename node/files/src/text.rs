@@ -1,11 +1,10 @@
-//! Decoding of user-written text: UTF-8 or UTF-16, with or without a byte-order mark, with any line endings.
-//!
-//! A byte-order mark is honoured. Encodings that cannot be detected (legacy code pages) are rejected with the cause,
-//! because a wrong guess would silently change names.
+//! Decoding of user-written text, with any line endings. It is UTF-8, unless a byte-order mark says UTF-16.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
+
+use encoding_rs::UTF_8;
 
 /// An error reading a text file. The message is phrased to follow a mention of the file.
 #[derive(Debug, thiserror::Error)]
@@ -14,13 +13,11 @@ pub enum TextError {
     Io(#[from] io::Error),
     #[error("it is larger than {limit} bytes")]
     TooLong { limit: u64 },
-    #[error("it is saved as {encoding}: save it as UTF-8")]
-    Encoding { encoding: &'static str },
+    #[error("line {line} is not valid {encoding}. Save it as UTF-8")]
+    Malformed { line: usize, encoding: &'static str },
     #[error(
-        "line {line} is not UTF-8 (byte {byte:#04x}): it uses a legacy code page. Save it as UTF-8"
+        "line {line} contains a NUL byte, so the file is not text or has another encoding. Save it as UTF-8"
     )]
-    CodePage { line: usize, byte: u8 },
-    #[error("line {line} contains a NUL byte: the file is corrupt or is not text")]
     NotText { line: usize },
 }
 
@@ -37,14 +34,12 @@ pub fn read_text(path: &Path, limit: u64) -> Result<String, TextError> {
     decode(&bytes)
 }
 
-/// Reads a PEM file. Text is decoded as by [`read_text`] and passed through [`unindent`]; other
-/// content is returned unchanged, since arbitrary bytes may appear between the relevant parts.
+/// Reads a PEM file, which may have comments in any encoding between its blocks, and passes it through [`unindent`].
 ///
 /// # Errors
 /// Returns any IO error.
-pub fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
-    let bytes = std::fs::read(path)?;
-    Ok(decode(&bytes).map(|text| unindent(&text).into_bytes()).unwrap_or(bytes))
+pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
+    Ok(unindent(&decode_lossy(&std::fs::read(path)?)).into_bytes())
 }
 
 /// Removes the white space around each line. A PEM block that was copied from YAML or a web page is often indented.
@@ -57,72 +52,26 @@ pub fn unindent(text: &str) -> String {
 /// # Errors
 /// See [`TextError`].
 pub fn decode(bytes: &[u8]) -> Result<String, TextError> {
-    let text = match bytes {
-        [0xEF, 0xBB, 0xBF, rest @ ..] => utf8(rest)?,
-        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
-            return Err(TextError::Encoding { encoding: "UTF-32" });
-        }
-        [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        // UTF-16 without a byte-order mark: valid input never contains NUL.
-        [1..=255, 0, 1..=255, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0, 1..=255, 0, 1..=255, ..] => utf16(bytes, u16::from_be_bytes)?,
-        _ => utf8(bytes)?,
-    };
-    if let Some(at) = text.find('\0') {
-        return Err(TextError::NotText { line: line_of(&text.as_bytes()[..at]) });
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    let text = normalise_line_endings(&text);
+    let line_of = |wanted: char| 1 + text.lines().take_while(|line| !line.contains(wanted)).count();
+    if is_malformed {
+        let line = line_of(char::REPLACEMENT_CHARACTER);
+        return Err(TextError::Malformed { line, encoding: encoding.name() });
     }
-    // The DOS end-of-file marker.
-    let text = text.strip_suffix('\u{1a}').unwrap_or(&text);
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
-}
-
-/// Appends a hint to a parse error at byte `at` if that line contains a hard-to-see character, typically pasted from a
-/// web page or a document.
-pub fn with_hidden_char_hint(message: &str, text: &str, at: Option<usize>) -> String {
-    let message = message.trim_end();
-    let Some((before, after)) = at.and_then(|at| text.split_at_checked(at)) else {
-        return message.to_owned();
-    };
-    let line = before.rsplit('\n').take(1).chain(after.split('\n').take(1));
-    let cause = line.flat_map(str::chars).find_map(|ch| match ch {
-        '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' | '\u{ad}' => {
-            Some((ch, "an invisible character: remove it"))
-        }
-        '\u{2018}'..='\u{201f}' => Some((ch, "a typographic quote: use an ASCII quote")),
-        _ if ch.is_whitespace() && !ch.is_ascii() => {
-            Some((ch, "a no-break or other special space: use an ASCII space"))
-        }
-        _ => None,
-    });
-    let Some((ch, description)) = cause else { return message.to_owned() };
-    format!(
-        "{message}\nLine {} has U+{:04X}, {description}.",
-        line_of(before.as_bytes()),
-        u32::from(ch)
-    )
-}
-
-fn line_of(before: &[u8]) -> usize {
-    1 + before.iter().filter(|byte| **byte == b'\n').count()
-}
-
-fn utf8(bytes: &[u8]) -> Result<String, TextError> {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => Ok(text.to_owned()),
-        Err(error) => {
-            let (before, rest) = bytes.split_at(error.valid_up_to());
-            let byte = rest.first().copied().unwrap_or_default();
-            Err(TextError::CodePage { line: line_of(before), byte })
-        }
+    if text.contains('\0') {
+        return Err(TextError::NotText { line: line_of('\0') });
     }
+    Ok(text)
 }
 
-fn utf16(bytes: &[u8], unit: impl Fn([u8; 2]) -> u16) -> Result<String, TextError> {
-    let malformed = TextError::Encoding { encoding: "malformed UTF-16" };
-    let (pairs, []) = bytes.as_chunks::<2>() else { return Err(malformed) };
-    let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
-    String::from_utf16(&units).map_err(|_| malformed)
+/// Like [`decode`], but replaces what is malformed with U+FFFD.
+pub fn decode_lossy(bytes: &[u8]) -> String {
+    normalise_line_endings(&UTF_8.decode(bytes).0)
+}
+
+fn normalise_line_endings(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
 #[cfg(test)]
@@ -142,11 +91,8 @@ mod tests {
             [b"\xEF\xBB\xBF", text.as_bytes()].concat(),
             text.replace('\n', "\r\n").into_bytes(),
             text.replace('\n', "\r").into_bytes(),
-            [text.as_bytes(), b"\x1A"].concat(),
             [b"\xFF\xFE", little.as_slice()].concat(),
             [b"\xFE\xFF", big.as_slice()].concat(),
-            little,
-            big,
         ];
         for bytes in encodings {
             assert_eq!(decode(&bytes).unwrap(), text, "{bytes:?}");
@@ -159,8 +105,11 @@ mod tests {
         let error_for = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
         let latin = error_for(b"zone = 'a'\nname = 'h\xF6st'\n");
         assert!(latin.contains("line 2") && latin.contains("Save it as UTF-8"), "{latin}");
-        assert!(error_for(b"\xFF\xFE\0\0a\0\0\0").contains("UTF-32"));
-        assert!(error_for(b"\xFF\xFEa\0b").contains("malformed"));
+        assert!(error_for(b"\xFF\xFEa\0b").contains("not valid UTF-16LE"));
+        // UTF-32, and UTF-16 without a byte-order mark.
+        for bytes in [&b"\xFF\xFE\0\0a\0\0\0"[..], b"a\0b\0"] {
+            assert!(error_for(bytes).contains("Save it as UTF-8"));
+        }
         assert!(error_for(b"a\nb\0c").contains("line 2 contains a NUL byte"));
     }
 
@@ -174,11 +123,10 @@ mod tests {
     }
 
     #[test]
-    fn parse_error_names_hidden_character_on_its_line() {
-        let text = "a = 1\nb =\u{a0}2\nc = \u{201c}x\u{201d}\n";
-        let hint_at = |at| with_hidden_char_hint("wrong\n", text, at);
-        assert!(hint_at(Some(7)).starts_with("wrong\nLine 2 has U+00A0, a no-break"));
-        assert!(hint_at(Some(13)).contains("Line 3 has U+201C"));
-        assert_eq!([None, Some(2), Some(10), Some(99)].map(hint_at), ["wrong"; 4]);
+    fn a_pem_file_may_have_a_comment_in_another_encoding() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("pem");
+        std::fs::write(&path, b"\xEF\xBB\xBF  block\r\nh\xF6st").unwrap();
+        assert_eq!(read_pem(&path).unwrap(), "block\nh\u{fffd}st".as_bytes());
     }
 }

@@ -104,11 +104,7 @@ impl SettingsFile {
         let settings =
             toml::from_str(text).map_err(|error: toml::de::Error| SettingsError::FileInvalid {
                 path: path.to_owned(),
-                reason: shoal_files::with_hidden_char_hint(
-                    &error.to_string(),
-                    text,
-                    error.span().map(|at| at.start),
-                ),
+                reason: error.to_string().trim_end().to_owned(),
             })?;
         Ok(Self { path: path.to_owned(), settings })
     }

@@ -292,8 +292,8 @@ impl<'a> Compose<'a> {
             files.extend(DEFAULT_FILES.map(|file| self.directory.join(file)));
         }
         let sets_name = |file: &PathBuf| {
-            let text = std::fs::read_to_string(file).unwrap_or_default();
-            text.trim_start_matches('\u{feff}').lines().any(|line| line.starts_with("name:"))
+            let text = shoal_files::decode_lossy(&std::fs::read(file).unwrap_or_default());
+            text.lines().any(|line| line.starts_with("name:"))
         };
         self.flags.project_name.is_none()
             && directory.trim_start_matches(['-', '_']) == name

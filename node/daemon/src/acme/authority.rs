@@ -367,7 +367,7 @@ fn https_client(
 
 fn load_roots(path: &Path) -> Result<Vec<CertificateDer<'static>>, AcmeError> {
     let failed = |error: String| AcmeError::new(format!("cannot read {}: {error}", path.display()));
-    let text = shoal_files::read_bytes(path).map_err(|error| failed(error.to_string()))?;
+    let text = shoal_files::read_pem(path).map_err(|error| failed(error.to_string()))?;
     CertificateDer::pem_slice_iter(&text)
         .collect::<Result<_, _>>()
         .map_err(|error| failed(error.to_string()))

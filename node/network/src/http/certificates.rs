@@ -205,7 +205,7 @@ fn read(
 
 fn read_one(path: &Path, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, CertificateError> {
     let bad = |reason: String| CertificateError::Bad { path: path.to_owned(), reason };
-    let text = shoal_files::read_bytes(path).map_err(|error| bad(error.to_string()))?;
+    let text = shoal_files::read_pem(path).map_err(|error| bad(error.to_string()))?;
     let chain = CertificateDer::pem_slice_iter(&text)
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| bad(error.to_string()))?;
@@ -214,7 +214,7 @@ fn read_one(path: &Path, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>,
     }
     let key_path = path.with_extension("key");
     let bad_key = |error: String| bad(format!("its key {}: {error}", key_path.display()));
-    let text = shoal_files::read_bytes(&key_path).map_err(|error| bad_key(error.to_string()))?;
+    let text = shoal_files::read_pem(&key_path).map_err(|error| bad_key(error.to_string()))?;
     let key = PrivateKeyDer::from_pem_slice(&Zeroizing::new(text))
         .map_err(|error| bad_key(error.to_string()))?;
     let key = CertifiedKey::from_der(chain, key, provider)

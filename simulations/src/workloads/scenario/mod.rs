@@ -111,11 +111,7 @@ impl Scenario {
             return Err(ScenarioError::one(name, format!("it is larger than {MAX_BYTES} bytes")));
         }
         toml::from_str(text).map_err(|error: toml::de::Error| {
-            let at = error.span().map(|at| at.start);
-            ScenarioError::one(
-                name,
-                shoal_files::with_hidden_char_hint(&error.to_string(), text, at),
-            )
+            ScenarioError::one(name, error.to_string().trim_end().to_owned())
         })
     }
 

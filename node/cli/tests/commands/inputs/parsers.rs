@@ -311,7 +311,7 @@ pub fn texts(bytes: &[u8]) -> bool {
     let Ok(text) = shoal_files::decode(bytes) else { return false };
     assert!(!text.contains(['\r', '\0']));
     // A byte order mark is content in the middle of a text, but selects the encoding at the start.
-    if !text.starts_with('\u{feff}') && !text.ends_with('\u{1a}') {
+    if !text.starts_with('\u{feff}') {
         assert_eq!(shoal_files::decode(text.as_bytes()).ok(), Some(text));
     }
     true

@@ -205,7 +205,7 @@ pub fn words() -> Vec<Vec<u8>> {
 pub fn texts() -> Vec<Vec<u8>> {
     let text = "name = 'höst'\r\nzone = 'a'\r\n";
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    vec![text.as_bytes().to_vec(), [&b"\xff\xfe"[..], &wide].concat(), wide]
+    vec![text.as_bytes().to_vec(), [&b"\xff\xfe"[..], &wide].concat()]
 }
 
 pub fn deployment() -> Value {
