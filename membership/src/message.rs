@@ -67,87 +67,84 @@ pub enum Message {
         wall: Wall,
         asks: bool,
     },
-    /// Per-service load on the sender's host, sent to the service coordinators. Since protocol 8.
+    /// Per-service load on the sender's host, sent to the service coordinators.
     Load(Vec<Reading>),
     /// The total CPU usage of all replicas on the sender's host in millicores, sent to the node that provisions hosts.
-    /// Since protocol 8.
     HostLoad(u64),
-    /// Requests exclusive write leases for the volumes in `wishes`, and releases those in `back`. Since protocol 8.
+    /// Requests exclusive write leases for the volumes in `wishes`, and releases those in `back`.
     Borrow {
         seq: u64,
         wishes: Vec<VolumeLeaseRequest>,
         back: Vec<u128>,
     },
-    /// Grants leases: for a while, the sender grants these volumes to no other node. Since protocol 8.
+    /// Grants leases: for a while, the sender grants these volumes to no other node.
     Lent {
         seq: u64,
         volumes: Vec<u128>,
     },
-    /// Like `Borrow`, from a volume's writer that will rely on the grant for `hold`. Answered by `Lent`. Since protocol
-    /// 9.
+    /// Like `Borrow`, from a volume's writer that will rely on the grant for `hold`. Answered by `Lent`.
     Extend {
         seq: u64,
         wishes: Vec<VolumeLeaseRequest>,
         hold: Millis,
     },
-    /// The sender's process is about to restart and will not renew its leases meanwhile. Since protocol 16.
+    /// The sender's process is about to restart and will not renew its leases meanwhile.
     Restarting,
-    /// The load of the sender's autoscaled replicas, sent to their coordinators. Since protocol 16.
+    /// The load of the sender's autoscaled replicas, sent to their coordinators.
     Activity(Vec<Activity>),
     /// Like `Hello`, with a checksum of the facts that the sender has of each member. The receiver sends only the facts
-    /// of members whose checksum differs, and then `Welcome`. Since protocol 16.
+    /// of members whose checksum differs, and then `Welcome`.
     Resync(Vec<(NodeId, u64)>),
-    /// Asks another observer of `target` to watch it, because a probe is late. Since protocol 16.
+    /// Asks another observer of `target` to watch it, because a probe is late.
     Watch {
         target: NodeId,
     },
-    /// Neither `target` nor its host responds to the sender, or one of them has responded after all. Since protocol 16.
+    /// Neither `target` nor its host responds to the sender, or one of them has responded after all.
     Silent {
         target: NodeId,
         is_silent: bool,
     },
-    /// The sender has served HTTP requests for these services, which scale to zero. Sent to their coordinators. Since
-    /// protocol 16.
+    /// The sender has served HTTP requests for these services, which scale to zero. Sent to their coordinators.
     InUse(Vec<ServiceId>),
-    /// The HTTP requests of a canary release. Since protocol 16.
+    /// The HTTP requests of a canary release.
     Canary(CanaryReport),
-    /// All draining tasks of the receiver to which the sender's ingress has open requests. Since protocol 17.
+    /// All draining tasks of the receiver to which the sender's ingress has open requests.
     OpenRequests(Vec<TaskId>),
-    /// A learner's request for `Voters`. Since protocol 17.
+    /// A learner's request for `Voters`.
     ListVoters,
-    /// All members that the sender knows as voters. Since protocol 17.
+    /// All members that the sender knows as voters.
     Voters(Vec<NodeId>),
-    /// Like `Lent`, with the fingerprint of the sender's host. Since protocol 17.
+    /// Like `Lent`, with the fingerprint of the sender's host.
     LentBy {
         seq: u64,
         volumes: Vec<u128>,
         fingerprint: Fingerprint,
     },
     /// Asks the receiver to load the images of a service, at this version or a later one, because a task is about to move there.
-    /// Answered by `ImageStatus`. Since protocol 19.
+    /// Answered by `ImageStatus`.
     FetchImages {
         service: ServiceId,
         stamp: Stamp,
     },
-    /// Whether the sender is still fetching the images. If not, it has them or has failed. Since protocol 19.
+    /// Whether the sender is still fetching the images. If not, it has them or has failed.
     ImageStatus {
         service: ServiceId,
         is_fetching: bool,
     },
-    /// Like `Time`, with the state of the sender's clock. Since protocol 21.
+    /// Like `Time`, with the state of the sender's clock.
     Clock {
         wall: Wall,
         state: ClockState,
         asks: bool,
     },
     /// The sender wants to stop the member `slot` of a group, and asks whether the receiver's member is available. Answered by
-    /// `GrantTurn`, or not at all. Since protocol 21.
+    /// `GrantTurn`, or not at all.
     RequestTurn {
         service: ServiceId,
         slot: u32,
         round: u64,
     },
-    /// The sender's member `slot` is available, and does not stop without asking again. Since protocol 21.
+    /// The sender's member `slot` is available, and does not stop without asking again.
     GrantTurn {
         service: ServiceId,
         slot: u32,

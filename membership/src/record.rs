@@ -44,7 +44,7 @@ pub enum Kind {
     Admission,
     /// A losing concurrent edit, kept until dismissed.
     Conflict,
-    /// Cluster-wide settings. Since protocol 16 also namespaces and the unlock key, under ids other than 0.
+    /// Cluster-wide settings. Also namespaces and the unlock key, under ids other than 0.
     Cluster,
     Network,
     Secret,
@@ -54,11 +54,10 @@ pub enum Kind {
     Completions,
     /// An ACME account, an order or a certificate.
     Certificate,
-    /// The hosts that the operator's provisioning hook should provide or may deprovision. Since protocol 8.
-    /// Since protocol 17 also the progress of backups, notification logs and silences, under ids other than 0.
+    /// The hosts that the operator's provisioning hook should provide or may deprovision.
+    /// Also the progress of backups, notification logs and silences, under ids other than 0.
     Hosts,
-    /// Access control: the join token after a rotation (since protocol 8), and
-    /// [immutable](Key::is_immutable) rotations, approvals and users (since protocol 16).
+    /// Access control: [immutable](Key::is_immutable) rotations of the join token, approvals and users.
     Entry,
 }
 

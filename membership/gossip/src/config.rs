@@ -58,7 +58,7 @@ impl NetworkProfile {
         self.idle_timeout() * 2 / 5
     }
 
-    /// The QUIC idle timeout of tunnels, sessions and connections to older members: 10 s, or 20 s between sites.
+    /// The QUIC idle timeout of tunnels and sessions: 10 s, or 20 s between sites.
     pub(crate) const fn idle_timeout(self) -> Duration {
         match self {
             Self::Local | Self::Lan => Duration::from_secs(10),

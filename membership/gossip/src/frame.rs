@@ -9,10 +9,10 @@ pub(crate) const TAG_CORE: u8 = 1;
 /// Tag of a frame that carries a chitchat message.
 pub(crate) const TAG_CHITCHAT: u8 = 2;
 
-/// Tag of a keep-alive, a datagram without payload. Since protocol 16.
+/// Tag of a keep-alive, a datagram without payload.
 pub(crate) const TAG_KEEP_ALIVE: u8 = 3;
 
-/// Tag of a frame that carries a [`membership::paths::Signal`]. Since protocol 17.
+/// Tag of a frame that carries a [`membership::paths::Signal`].
 pub(crate) const TAG_SIGNAL: u8 = 4;
 
 /// The application close code sent to the peer. Append only.

@@ -136,7 +136,7 @@ impl Token {
         self.derive("certificate authority")
     }
 
-    /// Like [`Self::ca_seed`], for the certificates of restricted hosts. Older members do not know this CA.
+    /// Like [`Self::ca_seed`], for the certificates of restricted hosts.
     pub fn pool_ca_seed(&self) -> [u8; 32] {
         self.derive("certificate authority of pools")
     }

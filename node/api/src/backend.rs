@@ -38,7 +38,7 @@ pub use shoal_runtime::archive::{EndedTask, SavedLog};
 /// Key in the cluster spec that marks the ingress network as removed. The network returns as soon as a service needs
 /// it, and is hidden until then, because clients wait for it to disappear.
 pub const INGRESS_REMOVED: &str = "IngressRemoved";
-/// Key in the cluster spec, whose unknown keys older members keep. It has the `Name`, and the `Lineage` of the cluster that was given
+/// Key in the cluster spec. It has the `Name`, and the `Lineage` of the cluster that was given
 /// it. A restore changes the lineage, so a drill does not pass for the original.
 pub const CLUSTER_NAME: &str = "ClusterName";
 

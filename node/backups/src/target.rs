@@ -29,7 +29,6 @@ pub enum Location {
     /// The absolute path of an existing directory.
     Directory(PathBuf),
     S3(S3Location),
-    /// Members before protocol 20 cannot read this variant.
     Restic(ResticLocation),
 }
 

@@ -118,7 +118,7 @@ fn replicate(service: &mut Service, volume: &str) -> Result<(), String> {
     let policy = BackupPolicy::parse(&fields).unwrap_or_default();
     if pin_constraint(&fields).is_some() {
         if policy.pinned_sources().any(|source| source == volume) {
-            // An older node would otherwise warn after a restore that the volume has no standby copy.
+            // The label states that the volume is meant to have no standby copy.
             service.spec["Labels"][format!("{COPIES}.{volume}")] = "0".into();
         }
         service

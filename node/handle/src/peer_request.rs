@@ -24,25 +24,25 @@ pub enum PeerRequest {
     },
     /// The state of the host's replicated volumes.
     Volumes,
-    /// The problems that only the host itself can see. Since protocol 16.
+    /// The problems that only the host itself can see.
     Report,
-    /// Lines for the host's audit log, optionally with an fsync. An empty frame confirms them. Since protocol 16.
+    /// Lines for the host's audit log, optionally with an fsync. An empty frame confirms them.
     Audit {
         lines: Vec<String>,
         sync: bool,
     },
-    /// Like `Audit`, for the host's event history. Since protocol 17.
+    /// Like `Audit`, for the host's event history.
     Events {
         lines: Vec<String>,
     },
-    /// Since protocol 17.
+    /// A request about saved logs.
     Archive(ArchiveRequest),
-    /// The requests for a service that the host's ingress has logged. The response is like that to `Logs`. Since protocol 21.
+    /// The requests for a service that the host's ingress has logged. The response is like that to `Logs`.
     RequestLog {
         service: ServiceId,
         options: LogOptions,
     },
-    /// The default limit of open files in the host's containers. Older members do not respond.
+    /// The default limit of open files in the host's containers.
     OpenFileLimit,
 }
 
@@ -72,11 +72,10 @@ pub enum ImageQuery {
     Image(ImageDigest),
     /// Checks whether the host can serve this part of an image now.
     Part { image: ImageDigest, part: ImageDigest },
-    /// Like [`ImageQuery::Name`], but only for an image pulled from the name's registry. Older members do not respond,
-    /// which counts as `Availability::Lacks`.
+    /// Like [`ImageQuery::Name`], but only for an image pulled from the name's registry.
     Pulled(String),
-    /// Checks whether the host has a backup of this image. Older members do not respond to this either.
+    /// Checks whether the host has a backup of this image.
     Backup(ImageDigest),
-    /// Asks for the host's backup of an image as a spec names it, or why it has none. Since protocol 17.
+    /// Asks for the host's backup of an image as a spec names it, or why it has none.
     BackupOf(String),
 }

@@ -13,7 +13,7 @@ pub struct HostReport {
     pub disks: Vec<String>,
     /// That node's persistent warnings.
     pub warnings: Vec<String>,
-    /// Sent in a second frame, which members before protocol 17 neither send nor read.
+    /// Sent in a second frame.
     #[serde(skip)]
     pub images: Vec<UnprotectedImage>,
     /// Likewise, in a third frame.

@@ -437,7 +437,7 @@ impl Images {
             match reader.next().await {
                 Some(Ok(answer)) => wire::decode(&answer).ok(),
                 Some(Err(_)) => None,
-                // An older version that does not support the query has nothing to serve.
+                // A member that closes the stream without a response has nothing to serve.
                 None => Some(Availability::Lacks),
             }
         };

@@ -75,7 +75,6 @@ impl Run {
             { "Type": "bind", "Source": "/srv/photos", "Target": "/photos" },
             { "Type": "volume", "Source": UNLISTED_VOLUME, "Target": "/index" },
         ]);
-        // Older members make the cluster refuse the label.
         let Some(id) = self.create_and_wait(first, spec) else { return };
         let hosts = |run: &Self| {
             let stored = run.world.backups.stored.iter();

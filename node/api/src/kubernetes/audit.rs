@@ -83,8 +83,7 @@ pub(super) fn open(api: &Api, route: Route, target: Option<&Target>) -> Option<A
     }
 }
 
-/// A dry run changes nothing, but its response may show a Secret. The mark is a part of the action, because older members
-/// drop keys that they do not know.
+/// A dry run changes nothing, but its response may show a Secret. The mark is a part of the action.
 pub(super) fn open_dry_run(call: &Call, route: Route) -> Option<Arc<RequestLog>> {
     Effect::new(&format!("{} (dry run)", route.verb), &call.target).open_log(&call.api, Audit::Read)
 }

@@ -250,8 +250,7 @@ pub(crate) fn rolled_back(
 }
 
 /// Lets the body of a rollback start without a predeploy job. The last job is kept for its logs. It starts no task any more,
-/// but one that has started runs to its end. The iteration stays, because another would replace that task and, on an older member,
-/// run the job again.
+/// but one that has started runs to its end. The iteration stays, because another would replace that task.
 pub(super) fn open_gates(service: &Service, body: &mut ServiceBody) {
     let Some(gates) = &service.body.gates else { return };
     let keep_job = |job: &PredeployJob| {

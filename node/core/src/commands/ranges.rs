@@ -45,7 +45,7 @@ impl Drafter<'_> {
         }
         // The overlap is harmless here: a user-defined ingress network replaces the built-in one.
         let Some(moved) = ingress_subnet_avoiding(self.env, subnet) else { return Ok(None) };
-        // Decide on encryption now: older members do not do so for a network that has a record.
+        // Decide on encryption now, so that the record has the decision.
         let encrypted = encrypted || encryption::auto_enable(None, member_ips(&self.env.view));
         let mtu = self.env.view.networks().builtin_ingress_mtu();
         let body = json_body(&NetworkBody::builtin_ingress(moved, encrypted).with_mtu(mtu))?;

@@ -155,7 +155,7 @@ impl Drafter<'_> {
         self.replace_releases(&stored, &[], now)
     }
 
-    /// Deletes the histories that an older member, or a client that has gone, has left without a service.
+    /// Deletes the histories that an earlier release, or a client that has gone, has left without a service.
     fn forget_removed_stacks(
         &mut self,
         except: &str,

@@ -37,7 +37,7 @@ impl ConflictCopyRecord {
         record_keys::conflict_copy(host, name)
     }
 
-    /// Returns the stored form. Protocol 8 reads it as a [`ConflictCopyRecord`] and ignores the other keys.
+    /// Returns the stored form.
     ///
     /// A partial copy has its name under another key. A release that does not know such copies ignores the record, because it
     /// would promote the copy.

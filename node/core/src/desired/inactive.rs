@@ -6,7 +6,6 @@ use crate::desired::documents::{Document, Documents};
 
 /// The plural of each kind that always has a definition now, and the consequence of lacking one.
 const KINDS: &[(&str, &str)] = &[
-    // Since protocol 17.
     ("rolebindings", "grant nothing"),
     ("clusterrolebindings", "grant nothing"),
     ("poddisruptionbudgets", "limit no drain or eviction"),
@@ -45,7 +44,7 @@ pub(crate) fn warnings(documents: &Documents) -> Vec<String> {
         }
         if !names.is_empty() {
             warnings.push(format!(
-                "these {kind} were stored by an earlier version of shoal, and {consequence}: {}. Once all members are upgraded, review each and activate it with `kubectl get {kind} NAME -n NAMESPACE -o yaml | kubectl replace -f -`",
+                "these {kind} were stored by an earlier version of shoal, and {consequence}: {}. Review each and activate it with `kubectl get {kind} NAME -n NAMESPACE -o yaml | kubectl replace -f -`",
                 names.join(", ")
             ));
         }

@@ -92,8 +92,7 @@ impl NetworkBody {
         Self { remarks, ..self }
     }
 
-    /// Returns the body of an engine-local network. Its subnet is empty, so that older nodes do not mistake it for an
-    /// overlay network.
+    /// Returns the body of an engine-local network. Its subnet is empty, because each engine chooses one.
     pub(crate) fn engine_local(created: Stamp, spec: Value) -> Self {
         Self { subnet: String::new(), ..Self::new(created, spec, INGRESS_SUBNET, false) }
     }

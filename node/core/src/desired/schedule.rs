@@ -40,8 +40,7 @@ fn is_vacant(overlaps: &Overlaps) -> bool {
     overlaps.iter().all(Option::is_none)
 }
 
-/// The ticks that were handled. It is stored in the `Kind::Scale` register, which jobs do not otherwise use. It lacks
-/// `replicas`, so older members ignore it.
+/// The ticks that were handled. It is stored in the `Kind::Scale` register, which jobs do not otherwise use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TickRecord {
     pub v: u16,

@@ -44,8 +44,8 @@ pub(crate) struct ServiceBody {
     pub stable: Option<StableSpec>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stable_registry_auth: Option<RegistryAuth>,
-    /// Set if updates wait for a predeploy job or a canary. An older member stores their labels without it, and they then
-    /// have no effect.
+    /// Set if updates wait for a predeploy job or a canary. An earlier release may have stored their labels without it,
+    /// and they then have no effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gates: Option<Gates>,
     /// The object from which another API translated the spec. Only that API may change the spec.

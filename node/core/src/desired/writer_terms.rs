@@ -61,7 +61,7 @@ pub struct WriterTerm {
     /// The removal has only moved the writer's data out of the cluster, so writes that this data lacks become conflict copies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub moved: bool,
-    /// Set if the term began with a failover. Members before protocol 18 set it only while there is a notification target.
+    /// Set if the term began with a failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<FailoverLoss>,
     /// A recent failover with which an earlier term began. Every start of a task begins a term, and must not hide that.

@@ -32,7 +32,7 @@ pub(super) struct HostEntry {
     pub since_ms: u64,
     #[serde(rename = "why")]
     pub reason: ProvisionReason,
-    /// The member that has joined under this name. Members before protocol 18 drop it.
+    /// The member that has joined under this name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
 }

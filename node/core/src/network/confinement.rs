@@ -119,7 +119,7 @@ fn http_ports(profile: &Profile) -> Vec<u16> {
 
 pub(crate) fn unconfined_warning(name: &str) -> String {
     format!(
-        "namespace {name} is unconfined: its tasks can reach the hosts' own ports, a cloud's metadata service, and other teams' tasks on the default bridge and the ingress network. Once all members are upgraded, run `shoal namespace update {name} --deny unconfined`, with `--allow host-ports=PORT` or `--allow metadata` for what they need"
+        "namespace {name} is unconfined: its tasks can reach the hosts' own ports, a cloud's metadata service, and other teams' tasks on the default bridge and the ingress network. Run `shoal namespace update {name} --deny unconfined`, with `--allow host-ports=PORT` or `--allow metadata` for what they need"
     )
 }
 

@@ -78,7 +78,7 @@ impl Node {
         contents.flat_map(|contents| contents.images).collect()
     }
 
-    /// An older member removes a stack without its history.
+    /// Leaves out the histories that have outlasted their stacks.
     fn live_releases(&self) -> Vec<Release> {
         let mut releases = read_all_releases(self.env.view.registers());
         if !releases.is_empty() {

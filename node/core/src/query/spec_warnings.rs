@@ -155,7 +155,7 @@ fn stale_files_warning(view: &View, service: &Service) -> Option<String> {
     })
 }
 
-/// Labels that are ignored, because an older member stored them or concurrent edits made a cycle.
+/// Labels that are ignored, because an earlier release stored them or concurrent edits made a cycle.
 fn start_condition_warnings(services: &Services, service: &Service) -> Vec<String> {
     let Some(spec) = service.active() else { return Vec::new() };
     let errors = [

@@ -4,7 +4,7 @@
 //! takes too long.
 //!
 //! The limit is ten minutes, and the task's status shows the wait. A shutdown, a job, a move for lack of capacity, and
-//! a move that involves a restricted host or an older member do not wait.
+//! a move that involves a restricted host do not wait.
 
 use std::collections::BTreeSet;
 

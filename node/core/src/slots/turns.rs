@@ -13,7 +13,6 @@
 //!
 //! A host that shuts down asks for all its members in one round, and stops none until it has all turns. Otherwise two hosts could each
 //! stop the member that the other is waiting for. The slot cannot decide the priority, because its order differs between groups.
-//! Members of protocol 21 do go by the slot. They and this node may then both refuse or both yield, until a new round has another number.
 
 use std::collections::BTreeSet;
 

@@ -45,7 +45,7 @@ struct Circumstances {
     is_update_failing: bool,
 }
 
-/// Whether a task of the update has passed its watch. Its age is compared too, because an older member marks no task as watched.
+/// Whether a task of the update has passed its watch, both by its claim and by its age.
 pub(super) fn is_version_proven(
     spec: &ServiceSpec,
     rollout: &Rollout,

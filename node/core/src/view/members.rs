@@ -50,7 +50,7 @@ pub struct AdmissionBody {
     /// Set for good by the first member that finds itself behind NAT.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub behind_nat: bool,
-    /// Missing for restricted hosts, and for members before protocol 17.
+    /// Missing for restricted hosts, and in the records of early releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timing_profile: Option<TimingProfile>,
     /// It opens only the ports of Compose projects that were confirmed for it. Unset if it joined before protocol 23.

@@ -26,7 +26,7 @@ pub(super) struct Container<'a> {
     pub index: usize,
 }
 
-/// The name of a container in the core. Older members start init containers in the order of these names.
+/// The name of a container in the core. It is part of the template, so a change would restart pods.
 pub(crate) fn key(index: usize, name: &str) -> String {
     if index == 0 {
         return String::new();

@@ -1,7 +1,7 @@
 //! The statuses of a pod's containers.
 //!
-//! They come from the pod's host. A pod without containers has none, nor has one on another node while the cluster has a member
-//! of an older release. All its containers then show the state of its task.
+//! They come from the pod's host. A pod without containers has none, nor has one whose statuses have not arrived. All its
+//! containers then show the state of its task.
 
 use serde_json::{Value, json};
 use shoal_model::io::pod::{ContainerStatus, Exit, ExitKind, PodStatus, RunState};

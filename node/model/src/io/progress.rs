@@ -25,7 +25,7 @@ pub struct ServiceProgress {
     pub hosts: Vec<String>,
     /// Whether a task of the job, or of the service's predeploy job, is running.
     pub is_migrating: bool,
-    /// Whether the current spec waits for no predeploy job. An older node never reports that.
+    /// Whether the current spec waits for no predeploy job.
     pub has_migrated: bool,
     /// Whether a new task may be running its first checks. A replacement counts, because its host does not report its state.
     pub is_starting: bool,

@@ -8,7 +8,7 @@ use membership::time::Millis;
 use super::Problem;
 use crate::reason::{Fault, Unready};
 
-/// The container label that `shoal deploy` sets for this. Older nodes refuse a deployer's unknown label if it begins like the others.
+/// The container label that `shoal deploy` sets for this.
 pub const LABEL: &str = "x-shoal.slow-start";
 const LIMIT_HOURS: u64 = 24;
 

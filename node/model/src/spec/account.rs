@@ -1,6 +1,6 @@
 //! The ServiceAccount of a pod, and the files and variables with which its containers reach the Kubernetes API.
 //!
-//! A template names its account in container labels, which an older node ignores. The credentials are in no record: the
+//! A template names its account in container labels. The credentials are in no record: the
 //! pod's host issues them, and presents them to the task's composition as keys of the account's document.
 
 use std::fmt;

@@ -27,7 +27,7 @@ pub struct Composition {
     pub domain: String,
     /// All containers have the same process namespace.
     pub shares_processes: bool,
-    /// All containers are in the process namespace of their host. Older members refuse the field, so it is stored only if set.
+    /// All containers are in the process namespace of their host. Stored only if set, so that other templates keep their ids.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub joins_host_processes: bool,
     /// Further documents without which the task does not start.

@@ -77,7 +77,7 @@ pub struct JobRules {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CronRules {
-    /// In the syntax of robfig/cron. It takes the place of the expression in `shoal.schedule`, which older members follow.
+    /// In the syntax of robfig/cron. It takes the place of the expression in `shoal.schedule`.
     pub schedule: String,
     pub concurrency: Concurrency,
     /// A tick that is older than this starts no run.

@@ -1,7 +1,7 @@
 //! The layout of a pod: the order and the roles of a task's containers, and the rules by which they restart.
 //!
 //! A task is a pod if it has a [composition](super::composition), init containers or sidecars. A translated workload stores its
-//! layout in a container label, which older members ignore. Any other layout follows from the [lifecycle](super::lifecycle).
+//! layout in a container label. Any other layout follows from the [lifecycle](super::lifecycle).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::{RestartCondition, SpecError, invalid};
 
 /// Internal label: On a template: the order and roles of the containers of a pod.
 ///
-/// Older members would report a `shoal.` label as misspelt.
+/// The container label with the layout.
 pub const LABEL: &str = "io.shoal.pod";
 /// Ends the engine's name for a container's previous run, which is kept for its log.
 pub const PREVIOUS_SUFFIX: &str = ".previous";

@@ -1,8 +1,7 @@
 //! Ports that are published on one address of the hosts, such as `127.0.0.1:5432:5432`.
 //!
 //! They are stored in a container label, and not in `EndpointSpec.Ports`. The Docker CLI drops an unknown field of a port in every
-//! update, and an older member ignores it, so either would open the port on all addresses. Both keep a label, and publish nothing.
-//! The label is part of the task template, so every version replaces the tasks when it changes.
+//! update, which would open the port on all addresses. The label is part of the task template, so a change replaces the tasks.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};

@@ -5,8 +5,7 @@ use membership::time::Millis;
 use super::schema::{RawUpdate, SubmittedSpec};
 use super::{SpecError, invalid, unsigned};
 
-/// The service label with which `shoal deploy` asks for [watched](UpdateConfig::is_watched) updates. Older nodes refuse a deployer's
-/// unknown label if it begins like the others.
+/// The service label with which `shoal deploy` asks for [watched](UpdateConfig::is_watched) updates.
 pub const WATCH_LABEL: &str = "x-shoal.watch";
 /// The monitor period of a watched update that names none.
 pub const DEFAULT_WATCH: Millis = Millis::from_secs(10);

@@ -39,7 +39,7 @@ const STARTED_MARKER: &str = "shoal-names-started";
 const MAX_LIFETIME: Duration = Duration::from_secs(600);
 /// The same if containers have a second name server, whose answers are current.
 const LIFETIME_WITH_PEERS: Duration = Duration::from_secs(60);
-/// After a rollback, an older node runs that binds no marker, and cannot share the port.
+/// How long the keeper stays beside a node that binds no marker, and so may be unable to share the port.
 const MAX_OVERLAP: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The shortest time between two configs, which can have megabytes.

@@ -24,7 +24,6 @@ pub const LABELS: [&str; 8] =
 /// Container label: The action of the startup [probe](docs/guides/updates.md#probes).
 pub const STARTUP: &str = "shoal.probe.start";
 /// The container label in which `shoal deploy` lists the ports that may pass the startup probe instead of its own, as JSON.
-/// It is not part of the probe's labels, so older members ignore it and wait for the first port.
 pub const OTHER_PORTS: &str = "x-shoal.other-ports";
 /// Container label: The action of the readiness probe.
 const READINESS: &str = "shoal.probe.ready";

@@ -96,7 +96,7 @@ impl Probe {
         }
     }
 
-    /// Applies the value of [`OTHER_PORTS`]. An invalid one is ignored, because older members accept and store any.
+    /// Applies the value of [`OTHER_PORTS`]. An invalid one is ignored, because earlier releases stored any.
     pub(super) fn accept_other_ports(&mut self, value: &str) {
         if let ([first], Ok(others)) = (&self.awaited_ports()[..], serde_json::from_str(value)) {
             self.action = Action::AnyPort { first: *first, others };

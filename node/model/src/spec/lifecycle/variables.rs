@@ -1,7 +1,7 @@
 //! Environment variables and the sources of their values.
 //!
 //! They are stored in container labels or in a [composition](crate::spec::composition). The variants that serde skips
-//! exist only as labels, because an older node could not read them in a composition.
+//! exist only as labels.
 
 use serde::{Deserialize, Serialize};
 
