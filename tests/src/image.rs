@@ -114,7 +114,7 @@ pub(crate) fn architecture() -> &'static str {
 
 fn digest(bytes: &[u8]) -> String {
     let hash = Sha256::digest(bytes);
-    hash.iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
+    hex::encode(hash)
 }
 
 /// Loads an archive into an engine.

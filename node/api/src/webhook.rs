@@ -81,7 +81,8 @@ impl Endpoint {
             return Err(invalid());
         }
         let (name, password) = user.split_once(':').unwrap_or((user, ""));
-        let credentials = percent_decode(&format!("{name}:{password}")).ok_or_else(invalid)?;
+        let credentials =
+            Vec::from_iter(percent_encoding::percent_decode_str(&format!("{name}:{password}")));
         let (query, bot) = if format == MessageFormat::Telegram {
             (None, Some(Bot::parse(uri.path(), uri.query().unwrap_or_default())?))
         } else {
@@ -118,17 +119,6 @@ impl Endpoint {
         }
         request.uri(url).body(Full::new(body)).map_err(|error| error.to_string())
     }
-}
-
-fn percent_decode(text: &str) -> Option<Vec<u8>> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend(rest.bytes());
-    }
-    Some(bytes)
 }
 
 /// Posts a message, or gets the URL if there is none.

@@ -109,7 +109,7 @@ fn generate_key() -> Result<String, Failure> {
     let random =
         std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
     random.map_err(|error| Failure::failed(format!("cannot generate a key: {error}")))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(bytes))
 }
 
 async fn handle_request(

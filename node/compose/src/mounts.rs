@@ -244,10 +244,9 @@ impl Translator<'_> {
 
     pub(crate) fn report_missing_paths(&mut self) {
         if !self.missing_paths.is_empty() {
-            let paths = Vec::from_iter(self.missing_paths.iter().map(|path| quote(path)));
+            let paths = shell_words::join(&self.missing_paths);
             self.refusals.push(format!(
-                "volumes: some mounted paths do not exist, and are not created so that no database starts empty by mistake. If they are new directories, run `mkdir -p {}`",
-                paths.join(" ")
+                "volumes: some mounted paths do not exist, and are not created so that no database starts empty by mistake. If they are new directories, run `mkdir -p {paths}`"
             ));
         }
     }
@@ -388,14 +387,6 @@ impl Translator<'_> {
             .push(format!("runs only on {host} and does not fail over, because it mounts {path}"));
         Ok(())
     }
-}
-
-/// Quotes a path for a shell, if it needs that.
-fn quote(path: &str) -> String {
-    if path.chars().all(|letter| letter.is_alphanumeric() || "/._-".contains(letter)) {
-        return path.to_owned();
-    }
-    format!("'{}'", path.replace('\'', r"'\''"))
 }
 
 /// Parses `PATH[:OPTION,...]`.

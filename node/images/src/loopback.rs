@@ -62,7 +62,7 @@ impl Drop for RegistryGuard {
 impl LoopbackRegistry {
     pub(super) fn new() -> Self {
         let secret: [u8; 32] = rand::rng().random();
-        let password = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+        let password = hex::encode(secret);
         Self { password, port: AtomicU16::new(PORT), serving: Mutex::default() }
     }
 

@@ -8,6 +8,7 @@ pub mod heartbeat;
 pub mod images;
 pub mod io;
 pub mod lifecycle;
+pub mod percent;
 pub mod reason;
 pub mod record_keys;
 pub mod rfc3339;

@@ -6,8 +6,6 @@
 //! Servers are signed by the cluster's latest CA. After a rotation each node also sends that CA signed by the one before
 //! it, and so on, so that a client that trusts an earlier CA keeps working.
 
-use std::fmt::Write as _;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use rcgen::{
@@ -40,11 +38,7 @@ fn failed(error: impl std::fmt::Display) -> CredentialError {
 
 /// The form in which a token, or a certificate in DER, is stored.
 pub fn hash(secret: &[u8]) -> SecretHash {
-    let append = |mut text: String, byte: &u8| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    };
-    SecretHash(Sha256::digest(secret).iter().fold(String::new(), append))
+    SecretHash(hex::encode(Sha256::digest(secret)))
 }
 
 pub fn generate_token() -> Result<String, CredentialError> {

@@ -20,7 +20,7 @@ use super::restart::Restart;
 use super::settings::{self, Corrections, Merge};
 use super::setup::{HostSetup, INSTALL_PATH};
 use super::ssh::{Ssh, SshTarget};
-use super::{checkup, first_host, is_current, mail, new_cluster, readdress, release, shell_quote};
+use super::{checkup, first_host, is_current, mail, new_cluster, readdress, release};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::host::{self, Failover, Selection};
@@ -497,8 +497,8 @@ async fn merge_settings(
         return Ok(None);
     }
     let words = ["sh", "-c", READ_CONFIG, "sh", DEFAULT_CONFIG].into_iter();
-    let words = Vec::from_iter(words.chain(settings::paths(wanted)).map(shell_quote));
-    let output = login.run(&format!("{}{}", probe.sudo(), words.join(" ")), b"").await?;
+    let line = shell_words::join(words.chain(settings::paths(wanted)));
+    let output = login.run(&format!("{}{line}", probe.sudo()), b"").await?;
     let (present, config) =
         output.split_once("config=\n").ok_or("cannot read its configuration file")?;
     let corrected = corrections.apply(config)?;

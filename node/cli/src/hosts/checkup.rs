@@ -10,7 +10,6 @@ use shoal_wire::v1::Check;
 
 use super::probe::HostProbe;
 use super::setup::INSTALL_PATH;
-use super::shell_quote;
 use super::ssh::SshTarget;
 use crate::output::note;
 
@@ -29,7 +28,8 @@ pub(super) struct Verdict {
 
 /// A host that cannot be checked gets a warning.
 pub(super) async fn run(login: &SshTarget, probe: &HostProbe) -> Verdict {
-    let (host, binary) = (&login.destination, shell_quote(probe.path().unwrap_or(INSTALL_PATH)));
+    let (host, binary) =
+        (&login.destination, shell_words::quote(probe.path().unwrap_or(INSTALL_PATH)));
     // Any finding is an exit code other than 0.
     let line =
         format!("{}{binary} --host {DEFAULT_API} doctor --format json 2>&1 || true", probe.sudo());

@@ -80,13 +80,7 @@ fn upgrade_command(sudo: &str, verb: &str, path: &str, arguments: &[&str]) -> St
     let lines = UPGRADE_SCRIPT.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
     let script = Vec::from_iter(lines).join("\n");
     let command = ["sh", "-c", &script, "sh", verb, path];
-    let words = Vec::from_iter(command.iter().chain(arguments).map(|word| shell_quote(word)));
-    format!("{sudo}{}", words.join(" "))
-}
-
-/// Quotes any string as a single word for the remote shell.
-fn shell_quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', "'\\''"))
+    format!("{sudo}{}", shell_words::join(command.iter().chain(arguments)))
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep_until};
 
 use super::advertise::Advertise;
 use super::probe::HostProbe;
-use super::shell_quote;
 use super::ssh::{Ssh, SshTarget};
 use crate::client::Client;
 use crate::output::note;
@@ -53,7 +52,7 @@ fn format_attempt(address: SocketAddr) -> String {
         r#"error="$(LC_ALL=C timeout 10 bash -c ': </dev/tcp/{ip}/{port}' 2>&1)"
 case "$? $error" in 124* | *"No route"* | *unreachable*) echo {CLOSED} ;; esac"#
     );
-    format!("sh -c {}", shell_quote(&script))
+    format!("sh -c {}", shell_words::quote(&script))
 }
 
 /// Waits until the member that has started at a new address at `moved_at` grants leases again. If two members did not, the

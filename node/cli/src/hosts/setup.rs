@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::probe::{Installation, SetupStep};
 use super::release::{self, Artifact, ArtifactKind};
 use super::ssh::SshTarget;
-use super::{read_file, shell_quote, upgrade_command};
+use super::{read_file, upgrade_command};
 use crate::output::note;
 use crate::simulate;
 
@@ -95,14 +95,14 @@ impl HostSetup<'_> {
                 Ok("service installed".to_owned())
             }
             SetupStep::Start => {
-                self.login.run(&format!("{sudo}sh -ec {}", shell_quote(START)), b"").await?;
+                self.login.run(&format!("{sudo}sh -ec {}", shell_words::quote(START)), b"").await?;
                 Ok("started".to_owned())
             }
             SetupStep::Join => {
                 let line = format!(
                     "{sudo}{} --host {DEFAULT_API} join --timeout 60s --token-file - {}",
-                    shell_quote(self.binary),
-                    shell_quote(self.member)
+                    shell_words::quote(self.binary),
+                    shell_words::quote(self.member)
                 );
                 let output = self.login.run(&line, self.token.as_bytes()).await?;
                 Ok(output.trim().to_owned())
@@ -146,7 +146,7 @@ impl HostSetup<'_> {
 
     /// Waits until the node has started, and has synced with its peers.
     pub(super) async fn wait_for_node(&self) -> Result<(), String> {
-        let binary = shell_quote(self.binary);
+        let binary = shell_words::quote(self.binary);
         let line = format!("{}{binary} --host {DEFAULT_API} status --format json", self.sudo);
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
@@ -178,8 +178,8 @@ impl HostSetup<'_> {
 
     /// Writes `PATH.new`, and runs the script `then` with `path` as its argument.
     async fn upload(&self, path: &str, then: &str, content: &[u8]) -> Result<(), String> {
-        let (script, path) = (shell_quote(&format!("{RECEIVE}\n{then}")), shell_quote(path));
-        let line = format!("{}sh -c {script} sh {path} {}", self.sudo, content.len());
+        let command = shell_words::join(["sh", "-c", &format!("{RECEIVE}\n{then}"), "sh", path]);
+        let line = format!("{}{command} {}", self.sudo, content.len());
         self.login.run(&line, content).await.map(drop)
     }
 }
@@ -221,7 +221,6 @@ mod tests {
     fn unit_uses_the_installed_path() {
         assert!(unit_for(INSTALL_PATH).contains("ExecStart=/usr/local/bin/shoal up\n"));
         assert!(unit_for("/opt/100% b/shoal").contains("ExecStart=\"/opt/100%% b/shoal\" up\n"));
-        assert_eq!(shell_quote("a'b"), r"'a'\''b'");
     }
 
     #[tokio::test]
@@ -307,7 +306,7 @@ mod tests {
             done
             sha256sum shoal-* >SHA256SUMS
             echo damage >>shoal-1-linux-amd64.tar.gz"#;
-        let release = shell_quote(dir.path().to_str().unwrap());
+        let release = shell_words::quote(dir.path().to_str().unwrap());
         login.run(&format!("cd {release}; {pack}"), b"").await.unwrap();
         let path = dir.path().join("bin/shoal");
         let install = async |machine| {

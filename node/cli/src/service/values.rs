@@ -212,7 +212,8 @@ pub(crate) fn network_attachment(text: &str) -> Result<NetworkAttachment, String
     if out.name.is_empty() { Err(format!("'{text}' has no network name")) } else { Ok(out) }
 }
 
-/// Splits the value of `--args` or `--entrypoint` into words, like a shell.
+/// Splits the value of `--args` or `--entrypoint` into words, like a shell. `shell_words` would drop everything
+/// from a word that begins with `#`.
 pub(crate) fn split_words(text: &str) -> Result<Vec<String>, String> {
     let (mut out, mut word, mut quote) = (Vec::new(), None::<String>, None::<char>);
     let mut chars = text.chars();

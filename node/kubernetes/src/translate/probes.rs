@@ -1,8 +1,7 @@
 //! The probes and hooks of a container.
 
-use std::fmt::Write;
-
 use membership::time::Millis;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use shoal_model::spec::composition::{self, Documents, Environment};
 use shoal_model::spec::lifecycle::{Action, Lifecycle, Probe, Source, Variable};
 use shoal_model::spec::pod::Role;
@@ -136,12 +135,6 @@ impl Container<'_> {
 
 /// Returns a URL's path without its leading slash.
 fn escape(path: &str) -> String {
-    path.strip_prefix('/').unwrap_or(path).bytes().fold(String::new(), |mut text, byte| {
-        let _ = if byte.is_ascii_graphic() {
-            text.write_char(byte.into())
-        } else {
-            write!(text, "%{byte:02X}")
-        };
-        text
-    })
+    const NOT_GRAPHIC: &AsciiSet = &CONTROLS.add(b' ');
+    utf8_percent_encode(path.strip_prefix('/').unwrap_or(path), NOT_GRAPHIC).to_string()
 }

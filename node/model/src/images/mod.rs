@@ -16,7 +16,7 @@ pub struct ImageDigest(pub [u8; 32]);
 impl ImageDigest {
     /// Returns the 64 hex digits, without the algorithm prefix.
     pub fn hex(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0)
     }
 
     /// Returns the digest of a pinned image reference such as `app:dev@sha256:...`.
@@ -46,19 +46,12 @@ impl FromStr for ImageDigest {
     type Err = ParseDigestError;
 
     fn from_str(text: &str) -> Result<Self, ParseDigestError> {
-        let digits = text.strip_prefix(ALGORITHM).unwrap_or(text).as_bytes();
-        let digit = |digit: u8| match digit {
-            b'0'..=b'9' => Ok(digit - b'0'),
-            b'a'..=b'f' => Ok(digit - b'a' + 10),
-            _ => Err(ParseDigestError),
-        };
-        let mut content = [0; 32];
-        if digits.len() != 2 * content.len() {
+        let digits = text.strip_prefix(ALGORITHM).unwrap_or(text);
+        if digits.contains(char::is_uppercase) {
             return Err(ParseDigestError);
         }
-        for (byte, pair) in content.iter_mut().zip(digits.as_chunks::<2>().0) {
-            *byte = digit(pair[0])? << 4 | digit(pair[1])?;
-        }
+        let mut content = [0; 32];
+        hex::decode_to_slice(digits, &mut content).map_err(|_| ParseDigestError)?;
         Ok(Self(content))
     }
 }

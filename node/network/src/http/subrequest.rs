@@ -15,9 +15,10 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
 use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::percent::url_encode;
 use shoal_model::spec::routes::Scheme;
 use shoal_model::spec::routes::subrequest::{Dialect, ErrorPage, ForwardAuth, Upstream};
-use shoal_model::spec::routes::template::{Variables, escape};
+use shoal_model::spec::routes::template::Variables;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::body::{ProxyError, ResponseBody, error_response};
@@ -150,7 +151,7 @@ impl Subrequests<'_> {
             .query
             .replace("{status}", status.as_str())
             .replace("{originalStatus}", original.as_str());
-        let request = self.request("GET", &uri.replace("{url}", &escape(&url, "")), headers)?;
+        let request = self.request("GET", &uri.replace("{url}", &url_encode(&url)), headers)?;
         let mut response = self.send(page.upstream.as_ref(), request, usize::MAX).await?;
         *response.status_mut() = status;
         Some(response)

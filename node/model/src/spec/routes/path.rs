@@ -6,7 +6,7 @@
 //! would resolve to different directories. Repeated slashes within a path, as in an embedded URL, are treated alike.
 
 /// Whether a byte means the same with and without percent-encoding (RFC 3986, section 2.3).
-pub(super) fn is_unreserved(byte: u8) -> bool {
+fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
@@ -86,7 +86,7 @@ fn unreserved_decoded(raw: &str) -> Option<String> {
         match escaped(bytes, at)? {
             0 => return None,
             plain if is_unreserved(plain) => out.push(plain),
-            other => out.extend(format!("%{other:02X}").into_bytes()),
+            other => out.extend(percent_encoding::percent_encode_byte(other).bytes()),
         }
         at += 3;
     }
@@ -95,21 +95,16 @@ fn unreserved_decoded(raw: &str) -> Option<String> {
 
 /// Decodes everything except reserved characters. Returns the input unchanged if the result is not UTF-8.
 fn decoded(clean: &str) -> String {
-    String::from_utf8(unescaped(clean, is_reserved)).unwrap_or_else(|_| clean.to_owned())
-}
-
-/// Percent-decodes `text`, except for the bytes for which `keep_encoded` returns `true`.
-pub(super) fn unescaped(text: &str, keep_encoded: impl Fn(u8) -> bool) -> Vec<u8> {
-    let bytes = text.as_bytes();
+    let bytes = clean.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
     let mut at = 0;
     while let Some(&byte) = bytes.get(at) {
         let plain = if byte == b'%' { escaped(bytes, at) } else { None };
-        let plain = plain.filter(|plain| !keep_encoded(*plain));
+        let plain = plain.filter(|plain| !is_reserved(*plain));
         out.push(plain.unwrap_or(byte));
         at += if plain.is_some() { 3 } else { 1 };
     }
-    out
+    String::from_utf8(out).unwrap_or_else(|_| clean.to_owned())
 }
 
 /// Removes `.` and `..` (RFC 3986, section 5.2.4), and leading empty segments, after which servers may read a host name.

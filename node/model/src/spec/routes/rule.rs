@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-use super::path::unescaped;
 use super::pattern::Pattern;
 use super::range::IpRange;
 use super::syntax::{self, RuleError};
@@ -207,8 +206,7 @@ fn has_param(query: &str, name: &str, predicate: &dyn Fn(&str) -> bool) -> bool 
 
 /// Decodes a form-encoded query component.
 fn form_decode(text: &str) -> String {
-    let bytes = unescaped(&text.replace('+', " "), |_| false);
-    String::from_utf8_lossy(&bytes).into_owned()
+    percent_encoding::percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
 }
 
 /// Whether `text` is a valid DNS name and not an IP address.

@@ -1,9 +1,22 @@
 //! URLs with the variables of nginx, such as `https://$host/login?rd=$escaped_request_uri` or `/$2`.
 
+use percent_encoding::{AsciiSet, utf8_percent_encode};
+
 use super::pattern::MAX_BYTES;
+use crate::percent::{COMPONENT, url_encode};
 
 /// Each variable can be as long as a request's head, so their number bounds the size of the result.
 pub(super) const MAX_VARIABLES: usize = 16;
+/// What is encoded when a captured part of the path is inserted into a query, and into a path.
+const IN_QUERY: AsciiSet = without(COMPONENT, b"%/:@,");
+const IN_PATH: AsciiSet = without(IN_QUERY, b"!$&'()*+;=[]");
+
+const fn without(set: AsciiSet, bytes: &[u8]) -> AsciiSet {
+    match bytes {
+        [] => set,
+        [first, rest @ ..] => without(set.remove(*first), rest),
+    }
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UrlTemplate(Vec<Part>);
@@ -75,8 +88,9 @@ impl UrlTemplate {
                 Part::Text(text) => url += text,
                 Part::Group(number) => {
                     // A part of the path must not add parameters to a query.
-                    let kept = if url.contains('?') { "%/:@," } else { "%/:@,!$&'()*+;=[]" };
-                    url += &escape(values.groups.get(*number).copied().unwrap_or_default(), kept);
+                    let encoded = if url.contains('?') { &IN_QUERY } else { &IN_PATH };
+                    let group = values.groups.get(*number).copied().unwrap_or_default();
+                    url.extend(utf8_percent_encode(group, encoded));
                 }
                 Part::Scheme => url += values.scheme,
                 Part::Host => url += values.host,
@@ -90,7 +104,7 @@ impl UrlTemplate {
                 Part::QuestionMark => url.push('?'),
                 Part::Query => url += query,
                 Part::Uri => url += values.uri,
-                Part::EscapedUri => url += &escape(values.uri, ""),
+                Part::EscapedUri => url += &url_encode(values.uri),
             }
         }
         url
@@ -135,17 +149,4 @@ fn parse_variable(name: &str) -> Result<Part, String> {
             format!("shoal does not know the variable ${name}: use $scheme, $host, $request_uri or a group such as $1")
         })?),
     })
-}
-
-/// Percent-encodes all but the unreserved characters and those in `kept`.
-pub fn escape(text: &str, kept: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if super::path::is_unreserved(byte) || kept.as_bytes().contains(&byte) {
-            escaped.push(char::from(byte));
-        } else {
-            escaped += &format!("%{byte:02X}");
-        }
-    }
-    escaped
 }

@@ -63,7 +63,7 @@ pub(super) fn call<'a>(name: &str, args: &[Item<'a>]) -> Result<Item<'a>, Templa
         ("printf", [Text(format), args @ ..]) => Text(formatted(format, args)?),
         ("html", _) => Text(escaped(&printed(args)?, escape_html)),
         ("js", _) => Text(escaped(&printed(args)?, escape_js)),
-        ("urlquery", _) => Text(escaped(&printed(args)?, escape_query)),
+        ("urlquery", _) => Text(escape_query(&printed(args)?).into_bytes()),
         _ if NAMES.split(", ").any(|known| known == name) => return Err(bad_args()),
         _ => {
             return Err(invalid(format!(
@@ -121,12 +121,10 @@ fn escape_js(byte: u8) -> Option<String> {
     }
 }
 
-fn escape_query(byte: u8) -> Option<String> {
-    match byte {
-        b' ' => Some("+".to_owned()),
-        b'-' | b'_' | b'.' | b'~' => None,
-        _ => (!byte.is_ascii_alphanumeric()).then(|| format!("%{byte:02X}")),
-    }
+fn escape_query(text: &[u8]) -> String {
+    percent_encoding::percent_encode(text, &crate::percent::COMPONENT)
+        .to_string()
+        .replace("%20", "+")
 }
 
 fn escape_quoted(byte: u8) -> Option<String> {
@@ -201,7 +199,7 @@ fn by_verb(verb: Option<u8>, arg: &Item) -> Result<Vec<u8>, TemplateError> {
     match (verb, arg) {
         (Some(b's' | b'd' | b'v' | b't'), _) => arg.render(),
         (Some(b'q'), Text(text)) => Ok([b"\"", &escaped(text, escape_quoted)[..], b"\""].concat()),
-        (Some(b'x'), Text(text)) => Ok(escaped(text, |byte| Some(format!("{byte:02x}")))),
+        (Some(b'x'), Text(text)) => Ok(hex::encode(text).into_bytes()),
         (Some(b'x'), Number(number @ 0..)) => Ok(format!("{number:x}").into_bytes()),
         (Some(b'o'), Number(number @ 0..)) => Ok(format!("{number:o}").into_bytes()),
         (Some(b'b'), Number(number @ 0..)) => Ok(format!("{number:b}").into_bytes()),
