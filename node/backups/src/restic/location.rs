@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use hyper::Uri;
 use serde::{Deserialize, Serialize};
+use shoal_model::percent::url_encode;
 
-use crate::s3::{percent_encode, validate};
+use crate::s3::validate;
 use crate::{Location, S3Location};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,9 +64,10 @@ impl RestLocation {
             Some((scheme @ ("http" | "https"), rest)) if is_valid => (scheme, rest),
             _ => return Err("a REST server is https://HOST[:PORT]/PATH, and its login belongs in --credentials-file".into()),
         };
-        let login = self.login.as_ref().map(|(user, password)| {
-            format!("{}:{}@", percent_encode(user), percent_encode(password))
-        });
+        let login = self
+            .login
+            .as_ref()
+            .map(|(user, password)| format!("{}:{}@", url_encode(user), url_encode(password)));
         Ok(format!("{scheme}://{}{rest}", login.unwrap_or_default()))
     }
 }
@@ -128,7 +130,7 @@ impl ResticBackend {
         match self {
             Self::S3(S3Location { secret_key: secret, .. })
             | Self::Rest(RestLocation { login: Some((_, secret)), .. }) => {
-                vec![secret.clone(), percent_encode(secret)]
+                vec![secret.clone(), url_encode(secret)]
             }
             _ => Vec::new(),
         }

@@ -5,11 +5,12 @@ use std::time::Duration;
 use hyper::Uri;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use shoal_model::percent::url_encode;
 use shoal_secrets::https::{self, TcpOptions};
 use shoal_secrets::server_trust::Roots;
+use url::Url;
 
 use super::progress::RequestBody;
-use super::signature::is_unreserved;
 use crate::S3Location;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -18,9 +19,9 @@ const MAX_PREFIX_BYTES: usize = 900;
 
 pub(super) type HttpClient = https::Client<RequestBody>;
 
-/// Returns the value of the `Host` header.
-pub(crate) fn validate(location: &S3Location) -> Result<String, String> {
-    let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.bytes().all(is_unreserved);
+/// Returns the endpoint.
+pub(crate) fn validate(location: &S3Location) -> Result<Url, String> {
+    let is_name = |name: &str| !matches!(name, "" | "." | "..") && url_encode(name) == name;
     let S3Location { endpoint, region, bucket, prefix, access_key, secret_key, ca } = location;
     if !is_name(bucket) || !is_name(region) {
         return Err("the bucket and the region must consist of letters, digits and -._~".into());
@@ -37,10 +38,9 @@ pub(crate) fn validate(location: &S3Location) -> Result<String, String> {
         return Err("the credentials need an access key without spaces, and a secret key".into());
     }
     let invalid = "the endpoint must be https://HOST[:PORT] or http://HOST[:PORT]";
-    let (host, default_port) = match endpoint.trim_end_matches('/').split_once("://") {
-        Some(("https", host)) => (host, ":443"),
+    let host = match endpoint.trim_end_matches('/').split_once("://") {
         Some(("http", _)) if ca.is_some() => return Err("a CA needs an https endpoint".into()),
-        Some(("http", host)) => (host, ":80"),
+        Some(("http" | "https", host)) => host,
         _ => return Err(invalid.into()),
     };
     let uri: Uri = endpoint.parse().map_err(|_| invalid)?;
@@ -48,8 +48,7 @@ pub(crate) fn validate(location: &S3Location) -> Result<String, String> {
     if has_invalid_port || host.contains(['/', '@', '?', '#']) {
         return Err(invalid.into());
     }
-    // Proxies drop a default port from the header, which would invalidate the signature.
-    Ok(host.trim_end_matches(default_port).to_owned())
+    Url::parse(endpoint).map_err(|_| invalid.into())
 }
 
 pub(super) fn create_client(location: &S3Location) -> Result<HttpClient, String> {

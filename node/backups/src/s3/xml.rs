@@ -1,31 +1,16 @@
-//! Reads the two XML documents that the client needs: errors, and the pages of a listing.
+//! Reads the two XML documents that the client needs: errors, and the pages of a listing. Servers differ in their
+//! namespaces, so these are ignored.
 
-/// Returns the raw content of each element of this name. These elements have no attributes and do not nest.
-fn elements<'a>(document: &'a str, name: &str) -> Vec<&'a str> {
-    let (start, end) = (format!("<{name}>"), format!("</{name}>"));
-    document.split(&start).skip(1).filter_map(|rest| Some(rest.split_once(&end)?.0)).collect()
+use roxmltree::{Document, Node};
+
+/// Some servers send white space before the XML declaration.
+pub(super) fn parse(body: &[u8]) -> Option<Document<'_>> {
+    Document::parse(str::from_utf8(body.trim_ascii_start()).ok()?).ok()
 }
 
-/// Returns the text of the first element of this name.
-pub(super) fn text(document: &str, name: &str) -> Option<String> {
-    let mut pieces = elements(document, name).into_iter().next()?.split('&');
-    let mut text = pieces.next()?.to_owned();
-    for piece in pieces {
-        let (entity, rest) = piece.split_once(';')?;
-        text.push(match entity {
-            "amp" => '&',
-            "lt" => '<',
-            "gt" => '>',
-            "quot" => '"',
-            "apos" => '\'',
-            _ => char::from_u32(match entity.strip_prefix("#x") {
-                Some(digits) => u32::from_str_radix(digits, 16).ok()?,
-                None => entity.strip_prefix('#')?.parse().ok()?,
-            })?,
-        });
-        text.push_str(rest);
-    }
-    Some(text)
+/// Returns the text of the first child of this name.
+pub(super) fn text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str> {
+    parent.children().find(|child| child.has_tag_name(name))?.text()
 }
 
 pub(super) struct Page {
@@ -35,14 +20,19 @@ pub(super) struct Page {
 }
 
 /// Returns `None` unless the page is complete, and either is the last or says how to continue.
-pub(super) fn parse_page(document: &str) -> Option<Page> {
-    let document = document.trim_end().strip_suffix("</ListBucketResult>")?;
-    let continuation = match text(document, "IsTruncated")?.as_str() {
+pub(super) fn parse_page(body: &[u8]) -> Option<Page> {
+    let document = parse(body)?;
+    let root = document.root_element();
+    if !root.has_tag_name("ListBucketResult") {
+        return None;
+    }
+    let continuation = match text(root, "IsTruncated")? {
         "false" => None,
-        _ => Some(text(document, "NextContinuationToken")?),
+        _ => Some(text(root, "NextContinuationToken")?.to_owned()),
     };
-    let objects = elements(document, "Contents")
-        .into_iter()
-        .map(|object| Some((text(object, "Key")?, text(object, "Size")?.parse().ok()?)));
+    let objects = root
+        .children()
+        .filter(|child| child.has_tag_name("Contents"))
+        .map(|object| Some((text(object, "Key")?.to_owned(), text(object, "Size")?.parse().ok()?)));
     Some(Page { objects: objects.collect::<Option<_>>()?, continuation })
 }

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -11,6 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use md5::{Digest, Md5};
 use tokio::net::TcpListener;
 
 use super::*;
@@ -32,6 +35,8 @@ struct Server {
     lacks_tokens: bool,
     max_body_bytes: Option<usize>,
     is_versioned: bool,
+    /// It refuses every request with a message that quotes the query.
+    quotes_query: bool,
 }
 
 fn error(status: u16, code: &str) -> Reply {
@@ -40,7 +45,7 @@ fn error(status: u16, code: &str) -> Reply {
 
 fn page(is_truncated: bool, rest: &str) -> Reply {
     let xml = format!(
-        "<ListBucketResult><IsTruncated>{is_truncated}</IsTruncated>{rest}</ListBucketResult>"
+        "<ListBucketResult xmlns='urn:other'><IsTruncated>{is_truncated}</IsTruncated>{rest}</ListBucketResult>"
     );
     (200, xml.into())
 }
@@ -50,11 +55,20 @@ impl Server {
         if let Some(fault) = self.faults.pop_front() {
             return fault;
         }
+        let query = request.uri.query().unwrap();
+        if self.quotes_query {
+            let signature = query.rsplit('&').next().unwrap();
+            return (403, format!("<Error><Message>{signature}</Message></Error>").into());
+        }
+        if request.method == "PUT" {
+            assert_eq!(request.headers["content-md5"], STANDARD.encode(Md5::digest(&body)));
+            assert!(query.contains("X-Amz-SignedHeaders=content-md5%3Bhost"), "{query}");
+        }
         if self.max_body_bytes.is_some_and(|limit| body.len() > limit) {
             return (413, Bytes::new());
         }
         let Some(key) = request.uri.path().strip_prefix("/bucket/") else {
-            return self.list(&serde_urlencoded::from_str(request.uri.query().unwrap()).unwrap());
+            return self.list(&serde_urlencoded::from_str(query).unwrap());
         };
         match (request.method.as_str(), self.objects.get(key).cloned()) {
             ("PUT", _) => self.objects.insert(key.to_owned(), body),
@@ -145,6 +159,23 @@ async fn a_server_that_would_fail_later_is_refused_with_the_remedy() {
 }
 
 #[tokio::test]
+async fn an_error_never_contains_the_signature() {
+    let (_, created) = try_create(Server { quotes_query: true, ..Server::default() }).await;
+    let message = created.unwrap_err().to_string();
+    assert!(message.contains("X-Amz-Signature=..."), "{message}");
+}
+
+#[tokio::test]
+async fn a_name_with_a_dot_segment_does_not_reach_another_object() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(serve(listener, Arc::default()));
+    let Location::S3(location) = location(&endpoint, "a") else { unreachable!() };
+    let refusal = crate::s3::Bucket::new(&location).unwrap().delete("../b").await.unwrap_err();
+    assert!(refusal.contains("dot segment"), "{refusal}");
+}
+
+#[tokio::test]
 async fn only_a_versioned_bucket_gets_a_warning() {
     for is_versioned in [false, true] {
         let (_, created) = try_create(Server { is_versioned, ..Server::default() }).await;
@@ -194,6 +225,7 @@ async fn a_faulty_listing_is_an_error_instead_of_a_shorter_list() {
         vec![page(true, "")],
         vec![page(true, "<NextContinuationToken>same</NextContinuationToken>"); 2],
         vec![(200, page(false, "").1.slice(..55))],
+        vec![(200, "<ListBucketResult></ListBucketResult>".into())],
         vec![(200, "<html>Sign in</html>".into())],
         vec![error(404, "NoSuchBucket")],
     ] {
