@@ -1,14 +1,13 @@
 //! `shoal top`: live resource usage of hosts and services.
 //!
-//! On a terminal it is interactive: `keys` parses input, `state` applies it, and `render` lays out the screen. These
-//! three and `usage` are pure. `terminal` and `feeds` perform the IO.
+//! On a terminal it is interactive: `state` applies keys, and `render` lays out the screen. These
+//! two and `usage` are pure. `terminal` and `feeds` perform the IO.
 //!
 //! The screen refreshes every two seconds and fits 80 columns; from 110 it adds `ERR/S` and `BUSIEST`. `NO_COLOR`
 //! disables colours. Besides the keys in the last line, `k` and `j` move by a line, Page Up and Page Down by half a
 //! screen, and Home or `g` and End or `G` to the ends. `l` opens and closes the logs.
 
 mod feeds;
-mod keys;
 mod render;
 mod state;
 mod terminal;

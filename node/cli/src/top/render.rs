@@ -207,8 +207,9 @@ pub(super) fn limit_scrolling(logs: &mut LogView, width: usize, height: usize) {
 
 #[cfg(test)]
 mod tests {
+    use crossterm::event::KeyCode;
+
     use super::*;
-    use crate::top::keys::Key;
 
     fn large() -> State {
         let host = HostUsage {
@@ -257,7 +258,7 @@ mod tests {
     #[test]
     fn the_table_scrolls_to_the_selection() {
         let mut state = large();
-        state.press(Key::End, 10);
+        state.press(KeyCode::End, 10);
         let lines = screen(&state, 80, 24);
         assert!(find(&lines, Style::Selected).starts_with("> s000"));
         assert!(lines.iter().any(|(_, text)| text.contains("(300 of 300)  idle")), "{lines:?}");

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use super::keys::Key;
+use crossterm::event::KeyCode;
+
 use super::usage::{Sort, Usage};
 
 /// Number of log lines kept. The oldest is dropped first.
@@ -72,10 +73,10 @@ impl State {
     }
 
     /// Applies a key. `page` is the number of lines that Page Up and Page Down move.
-    pub(super) fn press(&mut self, key: Key, page: usize) -> Option<Action> {
+    pub(super) fn press(&mut self, key: KeyCode, page: usize) -> Option<Action> {
         match (key, &mut self.logs) {
-            (Key::Interrupt | Key::Char('q'), _) => return Some(Action::Quit),
-            (Key::Escape | Key::Char('l'), Some(_)) => {
+            (KeyCode::Char('q'), _) => return Some(Action::Quit),
+            (KeyCode::Esc | KeyCode::Char('l'), Some(_)) => {
                 self.logs = None;
                 return Some(Action::CloseLogs);
             }
@@ -83,17 +84,17 @@ impl State {
                 let last = logs.lines.len().saturating_sub(1);
                 logs.scrolled = last - step(key, last - logs.scrolled, last, page)?;
             }
-            (Key::Enter | Key::Char('l'), None) => {
+            (KeyCode::Enter | KeyCode::Char('l'), None) => {
                 let (names, at) = self.selection();
                 let service = (*names.get(at)?).clone();
                 self.selected = Some(service.clone());
                 self.logs = Some(LogView { service: service.clone(), ..LogView::default() });
                 return Some(Action::FollowLogs(service));
             }
-            (Key::Char('c'), None) => self.sort = Sort::Cpu,
-            (Key::Char('m'), None) => self.sort = Sort::Memory,
-            (Key::Char('r'), None) => self.sort = Sort::Requests,
-            (Key::Char('n'), None) => self.sort = Sort::Name,
+            (KeyCode::Char('c'), None) => self.sort = Sort::Cpu,
+            (KeyCode::Char('m'), None) => self.sort = Sort::Memory,
+            (KeyCode::Char('r'), None) => self.sort = Sort::Requests,
+            (KeyCode::Char('n'), None) => self.sort = Sort::Name,
             (_, None) => {
                 let (names, at) = self.selection();
                 let at = step(key, at, names.len().checked_sub(1)?, page)?;
@@ -105,14 +106,14 @@ impl State {
 }
 
 /// The position in `0..=last` after a movement key.
-fn step(key: Key, at: usize, last: usize, page: usize) -> Option<usize> {
+fn step(key: KeyCode, at: usize, last: usize, page: usize) -> Option<usize> {
     let to = match key {
-        Key::Up => at.saturating_sub(1),
-        Key::Down => at + 1,
-        Key::PageUp => at.saturating_sub(page),
-        Key::PageDown => at + page,
-        Key::Home => 0,
-        Key::End => last,
+        KeyCode::Up | KeyCode::Char('k') => at.saturating_sub(1),
+        KeyCode::Down | KeyCode::Char('j') => at + 1,
+        KeyCode::PageUp => at.saturating_sub(page),
+        KeyCode::PageDown => at + page,
+        KeyCode::Home | KeyCode::Char('g') => 0,
+        KeyCode::End | KeyCode::Char('G') => last,
         _ => return None,
     };
     Some(to.min(last))
@@ -138,21 +139,21 @@ mod tests {
     #[test]
     fn the_selection_stays_on_its_service_when_the_order_changes() {
         let mut state = state();
-        state.press(Key::Down, 10);
+        state.press(KeyCode::Down, 10);
         assert_eq!(state.selection().1, 1);
-        state.press(Key::Char('m'), 10);
+        state.press(KeyCode::Char('m'), 10);
         assert_eq!(state.selection().1, 0);
-        assert_eq!(state.press(Key::Enter, 10), Some(Action::FollowLogs("db".to_owned())));
-        assert_eq!(state.press(Key::Escape, 10), Some(Action::CloseLogs));
-        state.press(Key::PageDown, 10);
+        assert_eq!(state.press(KeyCode::Enter, 10), Some(Action::FollowLogs("db".to_owned())));
+        assert_eq!(state.press(KeyCode::Esc, 10), Some(Action::CloseLogs));
+        state.press(KeyCode::PageDown, 10);
         assert_eq!(state.selected.as_deref(), Some("web"));
-        assert_eq!(state.press(Key::Char('q'), 10), Some(Action::Quit));
+        assert_eq!(state.press(KeyCode::Char('q'), 10), Some(Action::Quit));
     }
 
     #[test]
     fn keys_do_nothing_without_services() {
         let mut state = State::default();
-        for key in [Key::Down, Key::End, Key::Enter, Key::Escape] {
+        for key in [KeyCode::Down, KeyCode::End, KeyCode::Enter, KeyCode::Esc] {
             assert_eq!(state.press(key, 10), None);
         }
         assert!(state.logs.is_none());
@@ -161,15 +162,15 @@ mod tests {
     #[test]
     fn a_scrolled_log_stays_in_place_until_end_is_pressed() {
         let mut state = state();
-        state.press(Key::Enter, 10);
+        state.press(KeyCode::Enter, 10);
         [3, 1, 2].into_iter().for_each(|second| state.logs.as_mut().unwrap().add(line(second)));
-        state.press(Key::Up, 10);
+        state.press(KeyCode::Up, 10);
         let logs = state.logs.as_mut().unwrap();
         [4, 0].into_iter().for_each(|second| logs.add(line(second)));
         assert_eq!(logs.lines[logs.lines.len() - 1 - logs.scrolled], line(2));
         (5..3_000).for_each(|second| logs.add(line(second)));
         assert_eq!((logs.lines.len(), logs.scrolled), (MAX_LOG_LINES, MAX_LOG_LINES - 1));
-        state.press(Key::End, 10);
+        state.press(KeyCode::End, 10);
         assert_eq!(state.logs.unwrap().scrolled, 0);
     }
 }

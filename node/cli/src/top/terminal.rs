@@ -1,13 +1,19 @@
 //! The event loop of the interactive `shoal top`, and its use of the terminal.
 
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Write};
 
+use crossterm::cursor::{Hide, MoveTo, Show};
+use crossterm::event::{self, Event, KeyCode, KeyModifiers};
+use crossterm::execute;
+use crossterm::style::Stylize;
+use crossterm::terminal::{
+    DisableLineWrap, EnableLineWrap, EnterAlternateScreen, LeaveAlternateScreen,
+};
 use shoal_wire::v1::Load;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::feeds;
-use super::keys::{self, Key};
 use super::render::{self, Line, Style};
 use super::state::{Action, LogLine, State};
 use super::usage::Sort;
@@ -16,9 +22,6 @@ use crate::exit::{Failure, Outcome};
 use crate::interrupt;
 use crate::session::RawMode;
 
-/// Switches to the alternate screen, hides the cursor, and turns off wrapping, which wide characters would trigger.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
-const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// Number of log lines that are queued, and that are applied before the next redraw.
 const LOG_BATCH: usize = 512;
 
@@ -27,7 +30,7 @@ struct AlternateScreen;
 
 impl Drop for AlternateScreen {
     fn drop(&mut self) {
-        let _ = write(LEAVE);
+        let _ = execute!(io::stdout(), EnableLineWrap, Show, LeaveAlternateScreen);
     }
 }
 
@@ -39,7 +42,9 @@ pub(super) async fn run(client: &Client, first: Load, sort: Sort) -> Outcome {
     tokio::pin!(stopped);
     let _raw_mode = RawMode::enter();
     let _screen = AlternateScreen;
-    write(ENTER)?;
+    // Wide characters would make lines wrap.
+    execute!(io::stdout(), EnterAlternateScreen, Hide, DisableLineWrap)
+        .map_err(|error| Failure::from_output_error(&error))?;
     let mut keys = read_keys();
     let (sender, mut samples) = mpsc::channel(1);
     tokio::spawn(feeds::sample(client.clone(), first, sender));
@@ -82,42 +87,40 @@ pub(super) async fn run(client: &Client, first: Load, sort: Sort) -> Outcome {
     }
 }
 
-fn read_keys() -> mpsc::Receiver<Key> {
+fn read_keys() -> mpsc::Receiver<KeyCode> {
     let (sender, receiver) = mpsc::channel(64);
     if io::stdin().is_terminal() {
         // A read of standard input cannot be cancelled, so a Tokio blocking thread would delay exit.
         std::thread::spawn(move || {
-            let mut buffer = [0; 1024];
-            while let Ok(length @ 1..) = io::stdin().read(&mut buffer) {
-                for key in keys::parse(&buffer[..length]) {
-                    let _ = sender.blocking_send(key);
+            while let Ok(event) = event::read() {
+                let Event::Key(key) = event else { continue };
+                match (key.code, key.modifiers.contains(KeyModifiers::CONTROL)) {
+                    (KeyCode::Char('c' | 'd'), true) => break,
+                    (_, true) => {}
+                    (code, false) => _ = sender.blocking_send(code),
                 }
             }
-            // The terminal has hung up.
-            let _ = sender.blocking_send(Key::Interrupt);
+            let _ = sender.blocking_send(KeyCode::Char('q'));
         });
     }
     receiver
 }
 
 fn draw(lines: &[Line], width: usize) -> Outcome {
-    let colour = std::env::var_os("NO_COLOR").is_none();
-    let line = |(row, (style, text)): (usize, &Line)| {
-        let code = match style {
-            Style::Heading => 1,
-            Style::Selected => 7,
-            Style::Error if colour => 31,
-            Style::Warning if colour => 33,
-            _ => 0,
-        };
+    let line = |(row, (style, text)): (u16, &Line)| {
         // Padding overwrites the previous frame, which avoids the flicker of clearing it.
-        format!("\x1b[{};1H\x1b[{code}m{text:width$}\x1b[0m", row + 1)
+        let text = format!("{text:width$}");
+        let styled = match style {
+            Style::Heading => text.bold(),
+            Style::Selected => text.reverse(),
+            Style::Error => text.dark_red(),
+            Style::Warning => text.dark_yellow(),
+            _ => text.stylize(),
+        };
+        format!("{}{styled}", MoveTo(0, row))
     };
-    write(&lines.iter().enumerate().map(line).collect::<String>())
-}
-
-fn write(text: &str) -> Outcome {
+    let frame: String = (0..u16::MAX).zip(lines).map(line).collect();
     let mut out = io::stdout().lock();
-    let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+    let written = out.write_all(frame.as_bytes()).and_then(|()| out.flush());
     written.map_err(|error| Failure::from_output_error(&error))
 }
