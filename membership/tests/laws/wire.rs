@@ -18,15 +18,11 @@ use membership::wire::{self, Versioned, WireError};
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Asserts that the value encodes to exactly these bytes and round-trips, and that shorter or longer input and wrong
 /// headers are rejected.
 fn golden<T: Versioned + PartialEq + Debug>(value: &T, expected: &str) {
     let bytes = wire::encode(value).unwrap();
-    assert_eq!(hex(&bytes), expected, "the layout of {value:?}");
+    assert_eq!(hex::encode(&bytes), expected, "the layout of {value:?}");
     assert_eq!(wire::decode::<T>(&bytes).as_ref(), Ok(value));
     for end in 0..bytes.len() {
         assert_eq!(wire::decode::<T>(&bytes[..end]), Err(WireError::Truncated { have: end }));
@@ -109,7 +105,7 @@ fn keys_of_facts_about_networks() {
 fn digests_and_signed_bytes() {
     assert_eq!(record().digest(), Digest(0xe4e3647f0caf96d5564809215bcd0538));
     assert_eq!(
-        hex(&fact().signed_bytes()),
+        hex::encode(fact().signed_bytes()),
         "73686f616c2066616374203100002207fb2c010333010103010203"
     );
     // Everything but the signature is covered.

@@ -91,23 +91,28 @@ mod tests {
     #[test]
     fn wire_format_is_stable() {
         let (image, part) = (ImageDigest([1; 32]), ImageDigest([2; 32]));
-        let hex = |bytes: Vec<u8>| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
         let (ones, twos) = ("01".repeat(32), "02".repeat(32));
-        assert_eq!(hex(encode(&BlobRequest::Image { image }).unwrap()), format!("6f0100{ones}"));
+        assert_eq!(
+            hex::encode(encode(&BlobRequest::Image { image }).unwrap()),
+            format!("6f0100{ones}")
+        );
         let request = BlobRequest::Part { image, part, from: 5 };
-        assert_eq!(hex(encode(&request).unwrap()), format!("6f0101{ones}{twos}05"));
-        let encode_query = |query| hex(encode(&PeerRequest::Image(query)).unwrap());
+        assert_eq!(hex::encode(encode(&request).unwrap()), format!("6f0101{ones}{twos}05"));
+        let encode_query = |query| hex::encode(encode(&PeerRequest::Image(query)).unwrap());
         assert_eq!(encode_query(ImageQuery::Pulled("x".to_owned())), "710101030178");
         assert_eq!(encode_query(ImageQuery::Backup(image)), format!("71010104{ones}"));
         assert_eq!(encode_query(ImageQuery::BackupOf("x".to_owned())), "710101050178");
-        assert_eq!(hex(encode(&Availability::Failed("x".to_owned())).unwrap()), "6901030178");
-        assert_eq!(hex(encode(&BlobHeader::Wait).unwrap()), "670100");
-        assert_eq!(hex(encode(&BlobHeader::Busy).unwrap()), "670101");
-        assert_eq!(hex(encode(&BlobHeader::Lacks("x".to_owned())).unwrap()), "6701020178");
-        assert_eq!(hex(encode(&BlobHeader::Bytes(7)).unwrap()), "67010307");
-        assert_eq!(hex(encode(&BlobHeader::Vouched).unwrap()), "670104");
-        assert_eq!(hex(encode(&Availability::Lacks).unwrap()), "690100");
-        assert_eq!(hex(encode(&Availability::Busy).unwrap()), "690101");
+        assert_eq!(
+            hex::encode(encode(&Availability::Failed("x".to_owned())).unwrap()),
+            "6901030178"
+        );
+        assert_eq!(hex::encode(encode(&BlobHeader::Wait).unwrap()), "670100");
+        assert_eq!(hex::encode(encode(&BlobHeader::Busy).unwrap()), "670101");
+        assert_eq!(hex::encode(encode(&BlobHeader::Lacks("x".to_owned())).unwrap()), "6701020178");
+        assert_eq!(hex::encode(encode(&BlobHeader::Bytes(7)).unwrap()), "67010307");
+        assert_eq!(hex::encode(encode(&BlobHeader::Vouched).unwrap()), "670104");
+        assert_eq!(hex::encode(encode(&Availability::Lacks).unwrap()), "690100");
+        assert_eq!(hex::encode(encode(&Availability::Busy).unwrap()), "690101");
         let text = |text: &str| text.to_owned();
         let has = Availability::Has {
             image,
@@ -117,7 +122,7 @@ mod tests {
             variant: text(""),
         };
         let bytes = encode(&has).unwrap();
-        assert_eq!(hex(bytes.clone()), format!("690102{ones}0162016f016100"));
+        assert_eq!(hex::encode(bytes.clone()), format!("690102{ones}0162016f016100"));
         assert_eq!(decode::<Availability>(&bytes), Ok(has));
     }
 }

@@ -160,7 +160,6 @@ mod tests {
 
     #[test]
     fn the_encoding_never_changes() {
-        let hex = |bytes: Vec<u8>| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
         let (db, position) = (|| "db".to_owned(), Position { epoch: 5, round: 7 });
         let requests = [
             (Request::Inventory { volume: db() }, "660101026462"),
@@ -184,7 +183,7 @@ mod tests {
             ),
         ];
         for (request, bytes) in requests {
-            assert_eq!(hex(encode(&request).unwrap()), bytes, "{request:?}");
+            assert_eq!(hex::encode(encode(&request).unwrap()), bytes, "{request:?}");
         }
         let round = DatedRound { position, last: true, as_of_ms: 9 };
         let responses = [
@@ -199,7 +198,7 @@ mod tests {
             (Response::Heartbeat(Some(round)), "73010a0105070109"),
         ];
         for (response, bytes) in responses {
-            assert_eq!(hex(encode(&response).unwrap()), bytes, "{response:?}");
+            assert_eq!(hex::encode(encode(&response).unwrap()), bytes, "{response:?}");
         }
     }
 

@@ -227,7 +227,9 @@ mod tests {
         assert_eq!(ENTRY, "the token for new hosts", "stored tokens are encrypted under this name");
         let vault = Vault::new(&[7; 32]);
         let encrypted = vault.encrypt_with("db", b"secret", [9; NONCE_LEN]).unwrap();
-        let hex: String = encrypted.bytes().iter().map(|b| format!("{b:02x}")).collect();
-        assert_eq!(hex, "010909090909090909090909098f1c98a5817a047ed132ab2b49c842318a8fdb1cc6ec");
+        assert_eq!(
+            hex::encode(encrypted.bytes()),
+            "010909090909090909090909098f1c98a5817a047ed132ab2b49c842318a8fdb1cc6ec"
+        );
     }
 }

@@ -174,17 +174,13 @@ mod tests {
     #[test]
     fn on_disk_encoding_is_stable() {
         let row = record_row(&record(Kind::Config)).unwrap();
-        assert_eq!(hex(&row.key), "0900000000000000000000000000000102");
-        assert_eq!(hex(&row.value[CHECKSUM_BYTES..]), GOLDEN_RECORD);
-        assert_eq!(hex(&row.value[..CHECKSUM_BYTES]), GOLDEN_SUM);
+        assert_eq!(hex::encode(&row.key), "0900000000000000000000000000000102");
+        assert_eq!(hex::encode(&row.value[CHECKSUM_BYTES..]), GOLDEN_RECORD);
+        assert_eq!(hex::encode(&row.value[..CHECKSUM_BYTES]), GOLDEN_SUM);
     }
 
     const GOLDEN_RECORD: &str = "02010009fb0201050607000104626f6479";
     const GOLDEN_SUM: &str = "43af3a72cd47cce16b04a2501ec9045c";
-
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|b| format!("{b:02x}")).collect()
-    }
 
     #[test]
     fn any_flipped_bit_in_a_value_is_detected() {

@@ -268,17 +268,16 @@ mod tests {
             InventoryItem::Pipe { name: name(), meta: FileMeta::default() },
             InventoryItem::Other { name: name() },
         ];
-        let hex = |bytes: Vec<u8>| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
         let mut all: Vec<String> = Vec::new();
         for step in steps {
             let bytes = encode(&step).unwrap();
             assert_eq!(decode::<StreamStep>(&bytes).unwrap(), step);
-            all.push(hex(bytes));
+            all.push(hex::encode(bytes));
         }
         for piece in pieces {
             let bytes = encode(&piece).unwrap();
             assert_eq!(decode::<InventoryItem>(&bytes).unwrap(), piece);
-            all.push(hex(bytes));
+            all.push(hex::encode(bytes));
         }
         assert_eq!(all, GOLDEN);
     }

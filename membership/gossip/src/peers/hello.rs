@@ -216,9 +216,8 @@ mod tests {
 
     #[test]
     fn the_layout_never_changes() {
-        let hex: String = sample().encode().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
-            hex,
+            hex::encode(sample().encode()),
             "53484f414c0106000003c9000100020102030405060708090a0b0c0d0e0f100003\
              0000000000000004000000000000000500000000000000060000000000000007\
              040a0102031f0a"

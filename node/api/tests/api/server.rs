@@ -324,14 +324,7 @@ pub(crate) fn service_spec(name: &str, image: &str, replicas: u64) -> Value {
 
 /// Percent-encodes a filter value.
 pub(crate) fn encoded(text: &str) -> String {
-    text.bytes()
-        .map(|b| match b {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => {
-                char::from(b).to_string()
-            }
-            _ => format!("%{b:02X}"),
-        })
-        .collect()
+    shoal_model::percent::url_encode(text)
 }
 
 #[tokio::test]

@@ -89,10 +89,6 @@ mod tests {
 
     use super::*;
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
     #[test]
     fn wire_layouts_are_stable() {
         let blocks = Blocks {
@@ -102,7 +98,7 @@ mod tests {
             ],
         };
         let bytes = wire::encode(&blocks).unwrap();
-        assert_eq!(hex(&bytes), "6201020901fbbc02fb2c0100");
+        assert_eq!(hex::encode(&bytes), "6201020901fbbc02fb2c0100");
         assert_eq!(wire::decode::<Blocks>(&bytes).unwrap(), blocks);
         let endpoints = Endpoints {
             endpoints: vec![
@@ -121,17 +117,17 @@ mod tests {
             ],
         };
         let bytes = wire::encode(&endpoints).unwrap();
-        assert_eq!(hex(&bytes), "6501020100020101030a0500090401050200");
+        assert_eq!(hex::encode(&bytes), "6501020100020101030a0500090401050200");
         assert_eq!(wire::decode::<Endpoints>(&bytes).unwrap(), endpoints);
         let wireguard = Wireguard { public_key: [7; 32], port: 4792 };
         let bytes = wire::encode(&wireguard).unwrap();
-        assert_eq!(hex(&bytes), format!("7701{}fbb812", "07".repeat(32)));
+        assert_eq!(hex::encode(&bytes), format!("7701{}fbb812", "07".repeat(32)));
         assert_eq!(wire::decode::<Wireguard>(&bytes).unwrap(), wireguard);
         let named =
             NamedContainer { address: Ipv4Addr::new(10, 5, 0, 9), names: vec!["db".to_owned()] };
         let containers = Containers { containers: vec![named] };
         let bytes = wire::encode(&containers).unwrap();
-        assert_eq!(hex(&bytes), "6e01010a05000901026462");
+        assert_eq!(hex::encode(&bytes), "6e01010a05000901026462");
         assert_eq!(wire::decode::<Containers>(&bytes).unwrap(), containers);
     }
 }

@@ -132,7 +132,6 @@ mod tests {
 
     #[test]
     fn wire_format_is_stable() {
-        let hex = |bytes: Vec<u8>| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
         let db = || "db".to_owned();
         let start = |operation| Request::Start { id: 7, operation };
         for (request, bytes) in [
@@ -144,7 +143,7 @@ mod tests {
             (Request::Poll { id: 7 }, "58010107"),
             (Request::Cancel { id: 7 }, "58010207"),
         ] {
-            assert_eq!(hex(encode(&request).unwrap()), bytes, "{request:?}");
+            assert_eq!(hex::encode(encode(&request).unwrap()), bytes, "{request:?}");
         }
         let failed = |kind: FailureKind| Status::Failed(kind.because("x"));
         for (status, bytes) in [
@@ -156,7 +155,7 @@ mod tests {
             (failed(FailureKind::Unavailable), "590102030178"),
             (failed(FailureKind::Pending), "590102040178"),
         ] {
-            assert_eq!(hex(encode(&status).unwrap()), bytes, "{status:?}");
+            assert_eq!(hex::encode(encode(&status).unwrap()), bytes, "{status:?}");
         }
     }
 }

@@ -160,16 +160,9 @@ async fn remove_services(arguments: &Arguments, node: &Node) -> Result<()> {
 
 /// Returns the requests that the docker CLI and the dashboard make, per command.
 fn request_sets() -> Vec<(&'static str, Vec<String>)> {
-    let encoded = |filter: &str| -> String {
-        let text = filter.bytes();
-        text.map(|b| {
-            if b.is_ascii_alphanumeric() || b == b'-' {
-                char::from(b).to_string()
-            } else {
-                format!("%{b:02X}")
-            }
-        })
-        .collect()
+    let encoded = |filter: &str| {
+        percent_encoding::utf8_percent_encode(filter, percent_encoding::NON_ALPHANUMERIC)
+            .to_string()
     };
     let name = encoded(r#"{"name":{"service-17":true}}"#);
     let tasks = encoded(r#"{"service":{"service-17":true}}"#);
