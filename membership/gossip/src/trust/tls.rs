@@ -17,6 +17,7 @@ use rcgen::{
 };
 use rustls::RootCertStore;
 use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::WebPkiClientVerifier;
 use serde::{Deserialize, Serialize};
@@ -148,13 +149,20 @@ impl Certificates {
 
 /// Builds a node's TLS configs. Fails only if AWS-LC or rustls rejects a key.
 pub(crate) fn build_configs(key: &NodeKey, own: &Certificates) -> Result<TlsConfigs, String> {
+    build_with_provider(key, own, shoal_system::tls::provider())
+}
+
+fn build_with_provider(
+    key: &NodeKey,
+    own: &Certificates,
+    provider: Arc<CryptoProvider>,
+) -> Result<TlsConfigs, String> {
     let (leaf, tag) = (CertificateDer::from(own.leaf.clone()), own.protocol_tag);
     let mut roots = RootCertStore::empty();
     for root in &own.roots {
         roots.add(root.as_slice().into()).map_err(|error| error.to_string())?;
     }
     let roots = Arc::new(roots);
-    let provider = shoal_system::tls::provider();
     let private = || PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()));
 
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
@@ -272,6 +280,34 @@ mod tests {
         let name = |token: &Token| protocol_name(Purpose::Members, token.protocol_tag());
         assert_ne!(name(&token), name(&other));
         assert_ne!(name(&token), protocol_name(Purpose::Packets, token.protocol_tag()));
+    }
+
+    /// With a post-quantum key share, the first message of the handshake takes two packets.
+    #[tokio::test]
+    async fn a_peer_without_post_quantum_key_exchange_can_dial_and_accept() {
+        let token = Token::generate().unwrap();
+        let configs = |is_post_quantum: bool| {
+            let mut provider = CryptoProvider::clone(&shoal_system::tls::provider());
+            assert_eq!(provider.kx_groups[0].name(), rustls::NamedGroup::X25519MLKEM768);
+            if !is_post_quantum {
+                provider.kx_groups.retain(|group| group.name() == rustls::NamedGroup::X25519);
+            }
+            let key = NodeKey::generate().unwrap();
+            let own = Certificates::issue(&token, key.public_key(), false).unwrap();
+            build_with_provider(&key, &own, Arc::new(provider)).unwrap()
+        };
+        let loopback = "127.0.0.1:0".parse().unwrap();
+        for (dialler, acceptor) in [(true, false), (false, true)] {
+            let config = quinn::ServerConfig::with_crypto(configs(acceptor).server);
+            let server = quinn::Endpoint::server(config, loopback).unwrap();
+            let client = quinn::Endpoint::client(loopback).unwrap();
+            let config = quinn::ClientConfig::new(configs(dialler).client);
+            let dialling =
+                client.connect_with(config, server.local_addr().unwrap(), SERVER_NAME).unwrap();
+            let accepted = server.accept().await.unwrap().await.unwrap();
+            assert_eq!(purpose_of(&accepted), Purpose::Members);
+            dialling.await.unwrap();
+        }
     }
 
     #[test]
