@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use shoal_model::io::JoinPolicy;
 use shoal_model::spec::files::RedactedBytes;
 
-/// A mutable copy of a rotation, which is only read. Before 0.3.0 it was the only record of the token.
+/// A mutable copy of a rotation, which is only read. Before protocol 16 it was the only record of the token.
 const LATEST_ROTATION: Key = Key { kind: Kind::Entry, id: 0 };
 
 /// How many earlier rotations a rotation lists besides the heads. It matters only while records are missing.
@@ -47,7 +47,7 @@ pub(crate) struct Rotation {
     /// One more than that of any earlier rotation.
     generation: u64,
     supersedes: BTreeSet<Digest>,
-    /// `None` in a rotation from before 0.3.0, which had no approvals. The admission records then decide.
+    /// `None` in a rotation from before protocol 16, which had no approvals. The admission records then decide.
     members: Option<BTreeSet<NodeId>>,
     revokes: BTreeSet<NodeId>,
 }
