@@ -198,6 +198,8 @@ invariants! {
         "after a restore no schedule runs and no task starts on an empty volume until an operator resumes it";
     UnaskedRebalancing: "rebalancing", floor(20, 100),
         "rebalancing stops a database or a service's only replica only if a label asks for it";
+    PreviousRelease: "previous release", floor(20, 100),
+        "a node that knows a member of the previous release publishes only what that member can read";
     EqualPlans: "plans", floor(150, 100), "nodes with equal views make equal plans";
     ExactlyOnce: "exactly once", floor(150, 100), "after healing every slot runs exactly once";
     RebalancingEnds: "rest", floor(150, 100), "after healing starts and stops eventually cease";

@@ -38,6 +38,7 @@ mod moves;
 pub mod mutants;
 mod networks;
 mod outsiders;
+mod previous;
 mod provisional;
 mod quiescence;
 mod rebalancing;
@@ -166,6 +167,7 @@ impl Default for Checks {
                 Box::new(adopted::Adopted::default()),
                 Box::new(limits::Limits),
                 Box::new(provisional::Provisional),
+                Box::new(previous::PreviousRelease),
                 Box::new(fenced_moves::FencedMoves),
                 Box::new(fenced_takeovers::FencedTakeovers::default()),
                 Box::new(moves::Moves::default()),

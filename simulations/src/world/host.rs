@@ -77,7 +77,7 @@ pub struct Host {
     pub outsider: bool,
     /// The rotated token with which it joined. Empty for the cluster's first token.
     pub joined_with: Vec<RedactedBytes>,
-    /// The host runs an older release.
+    /// The host runs the previous release. It has today's code, but announces that release's protocol.
     pub older: bool,
     /// The disk is a copy of this other host's.
     pub clone_of: Option<HostIx>,

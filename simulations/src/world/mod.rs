@@ -24,6 +24,7 @@ pub mod notifications;
 pub mod observation;
 mod observe;
 pub mod paths;
+pub mod previous;
 pub mod process;
 mod provisioning;
 pub mod requests;

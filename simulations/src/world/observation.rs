@@ -25,6 +25,7 @@ use crate::models::volumes::Entry;
 use crate::world::CommandNo;
 use crate::world::deployments::DeploymentEvent;
 use crate::world::history::HistoryStep;
+use crate::world::previous::ReasonForm;
 use crate::world::sharing::SharingEvent;
 use crate::world::slow_hosts::SlowHostEvent;
 use crate::world::volumes::BundleEvent;
@@ -292,6 +293,8 @@ pub enum Observation {
         task: TaskId,
         step: HistoryStep,
     },
+    /// The host has published a fact with reasons, while it knows a member of the previous release.
+    ReasonsPublished(HostIx, ReasonForm),
     /// The core requested a start. `view` is `None` for a service that it does not know.
     Start {
         host: HostIx,
@@ -543,6 +546,7 @@ impl Observation {
             | Self::Deployment { host, .. }
             | Self::TickStored { host, .. }
             | Self::History { host, .. }
+            | Self::ReasonsPublished(host, _)
             | Self::Stop { host, .. }
             | Self::Released { host, .. }
             | Self::Claim { host, .. }

@@ -39,6 +39,7 @@ impl World {
     pub(super) fn observe(&mut self, host: HostIx, effects: &[Effect]) {
         let affected = effects.iter().filter_map(|effect| self.affected_service(host, effect));
         let views = self.own_views(host, &affected.collect());
+        self.observe_reason_forms(host, effects);
         // The reason for a stop may follow the stop.
         for effect in effects {
             if let Effect::Notice(Notice::Task {

@@ -555,7 +555,11 @@ fn profile_of(host: &crate::world::host::Host, started: Wall) -> Profile {
         runtime: "docker".to_owned(),
         engine_version: "28.0.0".to_owned(),
         shoal_version: if host.older { OLDER } else { env!("CARGO_PKG_VERSION") }.to_owned(),
-        protocol_version: wire::PROTOCOL_VERSION,
+        protocol_version: if host.older {
+            wire::MIN_PROTOCOL_VERSION
+        } else {
+            wire::PROTOCOL_VERSION
+        },
         placement_version: if host.older { PLACEMENT_VERSION - 1 } else { PLACEMENT_VERSION },
         started,
     }

@@ -45,6 +45,7 @@ mod overload;
 mod own_initiative;
 mod partitions;
 mod plan_quorum;
+mod previous_release;
 mod primary;
 mod regressions;
 mod removal;

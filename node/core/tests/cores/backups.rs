@@ -15,7 +15,7 @@ use shoal_model::io::backups::{
 use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::spec::files::RedactedBytes;
 
-use crate::harness::{id, now, record, records};
+use crate::harness::{id, now, record};
 use crate::host::Host;
 
 pub(crate) const HOUR: u64 = 3_600_000;

@@ -280,6 +280,7 @@ impl Mutant {
                     }
                 }
             }
+            (Mutation::IgnoresPreviousRelease, Effect::Publish(fact)) => rewrite(fact, |_| {}),
             (Mutation::SharesAllSecrets, effect) => members::add_secrets(&*self.core, effect),
             (Mutation::RevivesLostTasks, Effect::Network(config)) => {
                 self.backends.revive(&*self.core, Arc::make_mut(config))

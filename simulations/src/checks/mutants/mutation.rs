@@ -257,4 +257,6 @@ pub enum Mutation {
     StopsOneMember,
     /// Starts every task of a member as if it had been replaced.
     StartsMembersEmpty,
+    /// Publishes its claims in today's form, also beside a member of the previous release.
+    IgnoresPreviousRelease,
 }

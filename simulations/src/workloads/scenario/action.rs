@@ -193,7 +193,7 @@ pub const ACTIONS: [ActionDef; 46] = [
         "downgrade",
         &["on"],
         &["for"],
-        "shoal restarts as an older release with an older placement version",
+        "shoal restarts with the previous protocol and an older placement version",
     ),
     def("upgrade", &["on"], &[], "shoal restarts as the current release"),
     def("clock", &["on", "by"], &["for"], "the wall clock jumps by `by`, as -1h or +20s"),
