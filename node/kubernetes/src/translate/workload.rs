@@ -23,8 +23,6 @@ use crate::stored::{Revision, Stored};
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// The delay before a Job's first retry. It doubles with each further one.
 const JOB_BACKOFF: u64 = 10 * NANOS_PER_SECOND;
-/// The schedule that older members see for a suspended CronJob: 31 February.
-const NEVER: &str = "0 0 31 2 *";
 const MAX_REVISIONS: u64 = 10;
 /// Older revisions are dropped when their templates would fill the record.
 const MAX_HISTORY_BYTES: usize = 256 * 1024;
@@ -219,7 +217,7 @@ fn labels(pod: &Pod, kind: &str, replicas: u64, findings: &mut Findings) -> Stri
         set(deployment::START_LABEL, "ordered");
     }
     if workload.kind == Kind::CronJob {
-        set(schedule::LABEL, if spec.suspend { NEVER } else { &spec.schedule });
+        set(schedule::LABEL, &spec.schedule);
     }
     if workload.kind != Kind::Pod {
         set(controller::LABEL, &json!(super::controller::rules(pod, findings)).to_string());
