@@ -27,6 +27,7 @@ mod restic;
 mod s3;
 pub mod state;
 mod storage;
+mod stored;
 mod succession;
 mod target;
 #[cfg(test)]

@@ -8,8 +8,6 @@ use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 use shoal_model::io::retention::Position;
 
-use crate::Identity;
-
 /// The series of the cluster state. It contains a space, so it cannot be the name of a volume or a service.
 pub const CLUSTER_SERIES: &str = "cluster state";
 pub(crate) const MARKER: &str = "shoal-repository";
@@ -87,8 +85,7 @@ pub struct Manifest {
     #[serde(default)]
     pub is_empty: bool,
     pub streams: Vec<Stream>,
-    /// The name of the original cluster, and the name that each restore has given it since. The last took the backup. It is
-    /// empty in the backups of protocol 17, which count as those of the original cluster.
+    /// The name of the original cluster, and the name that each restore has given it since. The last took the backup.
     #[serde(default)]
     pub lineage: Vec<String>,
 }
@@ -122,13 +119,8 @@ pub enum StreamKind {
 
 impl Manifest {
     /// The name of the cluster that took the backup.
-    pub fn cluster(&self) -> Option<&str> {
-        self.lineage.last().map(String::as_str)
-    }
-
-    /// Like [`Self::cluster`], with the original cluster of `identity` as the default.
-    pub fn cluster_or<'a>(&'a self, identity: &'a Identity) -> &'a str {
-        self.cluster().unwrap_or(identity.original_name())
+    pub fn cluster(&self) -> &str {
+        self.lineage.last().map_or("", String::as_str)
     }
 
     /// The restores from which that cluster has resulted. They identify it within a repository.

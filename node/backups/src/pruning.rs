@@ -34,7 +34,7 @@ impl Pruning {
             tick: manifest.tick,
             taken: manifest.taken,
             other_cluster: (manifest.restores() != identity.restores)
-                .then(|| manifest.cluster_or(identity).to_owned()),
+                .then(|| manifest.cluster().to_owned()),
             is_empty: manifest.is_empty,
             is_damaged: manifest.find_missing_part(&parts).is_some(),
             sizes: manifest

@@ -213,7 +213,7 @@ impl Repository {
         })
     }
 
-    async fn read_marker(&self) -> Result<Option<Identity>, Error> {
+    pub(crate) async fn read_marker(&self) -> Result<Option<Identity>, Error> {
         self.get_json(MARKER).await.map_err(|error| match error {
             Error::Damaged(_) => Error::WrongKey(self.storage.location.clone()),
             error => error,
@@ -333,6 +333,7 @@ impl Repository {
                 Err(error) => return Err(error),
             }
         }
+        crate::stored::upgrade(self, &mut listing.backups).await?;
         Ok(listing)
     }
 

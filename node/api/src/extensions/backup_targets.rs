@@ -148,7 +148,7 @@ async fn check_no_other_writer(
     match listing.find_other_writer(&identity.restores, restored) {
         Some(backup) => Err(ApiError::conflict(format!(
             "another cluster, {}, is using this target: its latest backup is from {}. Nothing was changed. A restore drill needs no backups. If that cluster has been shut down for good, add --force",
-            backup.cluster_or(identity),
+            backup.cluster(),
             with_seconds(backup.taken)
         ))),
         None => Ok(()),
@@ -308,7 +308,7 @@ fn describe_pruned(backup: &Manifest, series: &str) -> v1::PrunedBackup {
         series: series.to_owned(),
         taken: with_seconds(backup.taken),
         bytes: backup.bytes(),
-        cluster: backup.cluster().unwrap_or("-").to_owned(),
+        cluster: backup.cluster().to_owned(),
     }
 }
 

@@ -143,7 +143,8 @@ async fn format_1_stays_readable() {
         assert!(backup.find(kind, "db").is_some());
     }
     assert_eq!(read(&repository, &backup, 0).await.unwrap(), b"rows");
-    assert_eq!(backup.cluster(), None);
+    // Its manifest has no lineage.
+    assert_eq!(backup.cluster(), repository.read_marker().await.unwrap().unwrap().name());
     let newer = cipher::decode(&target.key, "name", b"shoal object 2\n".to_vec());
     assert_eq!(newer, Err(Error::NewerFormat("name".into())));
 }

@@ -32,7 +32,7 @@ async fn a_lower_retention_and_a_restored_cluster_delete_nothing_until_it_is_con
         let mut upload = repository.begin(&restored, "db", Wall(tick * MINUTE)).await.unwrap();
         upload.start_stream(StreamKind::Volume, "db").await.unwrap();
         let backup = upload.finish().await.unwrap();
-        assert_eq!(backup.cluster(), Some("new"));
+        assert_eq!(backup.cluster(), "new");
         repository.apply_retention(&restored, &backup, &rules(2), &|_| {}).await.1.unwrap();
     }
     assert_eq!(ticks(&repository).await, [2, 3, 4, 5, 7, 8]);

@@ -560,10 +560,7 @@ async fn restic_format_1_stays_restorable() {
     let listing = repository.list().await.unwrap();
     assert!(listing.unreadable.is_empty());
     let [backup] = &listing.backups[..] else { panic!("{listing:?}") };
-    assert_eq!(
-        (&*backup.series, backup.tick, backup.cluster()),
-        ("db", Wall(2 * MINUTE), Some("one"))
-    );
+    assert_eq!((&*backup.series, backup.tick, backup.cluster()), ("db", Wall(2 * MINUTE), "one"));
     let stream = async |kind, name| {
         read(&repository, backup, backup.find(kind, name).unwrap()).await.unwrap()
     };

@@ -68,12 +68,10 @@ impl History {
 
 /// Lists the clusters, each with the time of its latest backup.
 fn describe_clusters(listing: &Listing) -> String {
-    let original = listing.backups.iter().find_map(|backup| backup.lineage.first());
     let mut latest = BTreeMap::new();
     for backup in &listing.backups {
-        let name = backup.lineage.last().or(original).map_or("unnamed", String::as_str);
         let generation = backup.restores().len();
-        let taken = latest.entry((generation, name)).or_insert(backup.taken);
+        let taken = latest.entry((generation, backup.cluster())).or_insert(backup.taken);
         *taken = backup.taken.max(*taken);
     }
     let texts = latest.into_iter().map(|((generation, name), taken)| {

@@ -84,7 +84,7 @@ pub(super) async fn list(client: &Client, flags: &SourceFlags, format: Format) -
             rfc3339::with_seconds(backup.taken),
             format_size(backup.bytes()),
             format_size(backup.stored_bytes()),
-            backup.cluster().unwrap_or("-").to_owned(),
+            backup.cluster().to_owned(),
             describe_contents(backup),
         ]
     };

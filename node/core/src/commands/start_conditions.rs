@@ -27,7 +27,7 @@ pub(super) fn check_start_conditions(
         return Err(invalid(text));
     }
     let Some(schedule) = schedule::parse(&spec.submitted)? else { return Ok(()) };
-    // A job from a manifest is suspended, or kept as a template for manual runs, with a date that never comes.
+    // A job from a manifest may be kept as a template for manual runs, with a date that never comes.
     if schedule.next_after(wall).is_none() && spec.submitted.task_template.composition()?.is_none()
     {
         let text = format!("label {}: no date in the next eight years matches", schedule::LABEL);
@@ -74,7 +74,7 @@ pub(super) fn next_execution(
 ) -> Option<JobBody> {
     // A Kubernetes Job keeps its iteration. Only a resume changes the time from which its deadline counts.
     if let (Some(_), None, Some(current)) = (spec.job_rules(), &spec.schedule, service.body.job) {
-        // An earlier version suspended a Job by giving it no completions.
+        // A Job without completions has not begun either.
         let was_suspended = service.job.as_ref().is_some_and(|job| job.is_suspended)
             || service.active().is_some_and(|old| old.replicas == 0);
         let started_ms = if was_suspended { Some(wall.0) } else { current.started_ms };

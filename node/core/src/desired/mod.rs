@@ -28,6 +28,7 @@ mod service_volumes;
 pub(crate) mod services;
 pub(crate) mod skipped_members;
 pub(crate) mod start_order;
+mod stored;
 pub(crate) mod trust;
 pub(crate) mod typed_keys;
 pub(crate) mod volume_index;

@@ -76,8 +76,7 @@ pub(crate) struct Rollout {
 /// The body of a `Kind::Rollout` record while there is no rollout: the stamp of the last update that changed nothing.
 ///
 /// The stamp advances the service's version, which tells clients that the update was accepted. It is not stored with
-/// the spec or the replica count, because it must never win against a concurrent change to those. Earlier releases
-/// treat this body as no rollout.
+/// the spec or the replica count, because it must never win against a concurrent change to those.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NoopUpdate {
     pub v: u16,
@@ -86,7 +85,7 @@ pub(crate) struct NoopUpdate {
     /// The template whose update had paused before its status was cleared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<u64>,
-    /// The template that the service had. A concurrent update may have replaced it. Release 0.6.0 leaves it out.
+    /// The template that the service had. A concurrent update may have replaced it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<u64>,
 }
@@ -100,7 +99,7 @@ impl NoopUpdate {
 
     /// Whether the update has repeated the spec with this template, whose record has the stamp `stored`.
     pub(super) fn repeats(&self, template: Option<u64>, stored: Stamp) -> bool {
-        self.noop_update >= Some(stored) && (self.template.is_none() || self.template == template)
+        self.noop_update >= Some(stored) && self.template == template
     }
 }
 

@@ -18,13 +18,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
-use membership::record::{Digest, Key, Kind, Record};
+use membership::record::{Digest, Record};
 use serde::{Deserialize, Serialize};
 use shoal_model::io::JoinPolicy;
 use shoal_model::spec::files::RedactedBytes;
 
-/// A mutable copy of a rotation, which is only read. Before protocol 16 it was the only record of the token.
-const LATEST_ROTATION: Key = Key { kind: Kind::Entry, id: 0 };
+use super::stored::read_trust_record;
 
 /// How many earlier rotations a rotation lists besides the heads. It matters only while records are missing.
 const MAX_SUPERSEDED: usize = 32;
@@ -84,21 +83,15 @@ impl Trust {
         let (mut trust, mut rotations) = (Self::default(), BTreeMap::new());
         for record in records {
             let body = record.body.as_deref().unwrap_or_default();
-            let decoded = match record.key {
-                LATEST_ROTATION => serde_json::from_slice(body).map(TrustRecord::Rotation),
-                key if key.is_immutable() => serde_json::from_slice(body),
-                _ => continue,
-            };
-            match decoded {
-                Ok(TrustRecord::Rotation(rotation)) => {
+            match read_trust_record(record.key, body) {
+                Some(TrustRecord::Rotation(rotation)) => {
                     trust.revoked.extend(&rotation.revokes);
                     rotations.insert(rotation.id(), rotation);
                 }
-                Ok(TrustRecord::Approval { node, vouchers }) => {
+                Some(TrustRecord::Approval { node, vouchers }) => {
                     trust.approvals.entry(node).or_default().extend(vouchers);
                 }
-                // A record of a later version.
-                Err(_) => {}
+                None => {}
             }
         }
         let superseded: BTreeSet<Digest> =
@@ -187,6 +180,7 @@ mod tests {
     use membership::id::CellId;
 
     use super::*;
+    use crate::desired::stored::LATEST_ROTATION;
 
     fn record(body: &TrustRecord) -> Record {
         Record::immutable(CellId(0), NodeId(1), serde_json::to_vec(body).unwrap())

@@ -43,7 +43,7 @@ pub struct WriterTerm {
     #[serde(rename = "lacks", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub gaps: BTreeMap<u64, HistoryGap>,
     /// The epochs of the latest terms known when this term began, including its own. 0 precedes the first term. Empty
-    /// if an older release wrote the record.
+    /// if they were not recorded.
     #[serde(rename = "knows", default, skip_serializing_if = "BTreeSet::is_empty")]
     pub known_epochs: BTreeSet<u64>,
     /// The sorted names of the volumes that are replicated together with this one, including it. Empty for a single volume.

@@ -26,7 +26,7 @@ impl Service {
         let mut host = Host::new(&json!({ "Name": "web", "TaskTemplate": task }));
         host.update(|spec| spec["Mode"] = json!({ "Replicated": { "Replicas": 0 } }));
         host.update(|spec| {
-            spec["Labels"] = json!({ "shoal.scale": "1..8", "shoal.scale.calm": "1m" });
+            spec["Labels"] = json!({ "shoal.scale": "1..8", "shoal.scale.down-delay": "1m" });
             spec["Labels"]
                 .as_object_mut()
                 .expect("labels")

@@ -17,7 +17,7 @@ fn text(text: impl Into<String>) -> Source {
     Source::Literal(text.into())
 }
 
-/// Uses a form that older members can read, if there is one.
+/// Returns the simplest source with the same text. The form is part of the template id, so another one would restart pods.
 fn join(parts: Vec<Source>) -> Source {
     let literals = parts.iter().map(|part| match part {
         Source::Literal(text) => Some(text.as_str()),

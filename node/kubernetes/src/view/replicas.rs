@@ -110,7 +110,7 @@ impl Workload {
 
     /// The name of the Job that a CronJob shows for its latest run.
     pub(super) fn run_name(&self) -> Option<String> {
-        // An earlier version suspended a CronJob by letting its ticks run nothing.
+        // A tick that runs nothing leaves no Job.
         let has_work = self.service.info.spec.fields().mode.count() != Some(0);
         let is_scheduled = self.manifest.kind == Kind::CronJob && has_work;
         let run = self.service.info.job.filter(|job| is_scheduled && !job.is_idle)?;

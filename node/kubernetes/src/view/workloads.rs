@@ -209,7 +209,7 @@ fn job_status(workload: &Workload, now: Wall) -> Value {
     let progress = service.progress;
     let started = progress.map_or(now, |progress| progress.started);
     let finished = progress.and_then(|progress| progress.finished);
-    // An earlier version suspended a Job by giving it no completions.
+    // A Job that has finished is no longer suspended, but one without completions has never begun.
     let is_suspended =
         workload.manifest.job.suspend && (finished.is_none() || completions(workload) == 0);
     let is_complete = !is_suspended && service.info.completed >= completions(workload);

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::json::with_replicas;
-use super::{routes, scale};
+use super::{routes, scale, stored};
 use crate::slot::TemplateId;
 
 /// Hashes the fields that define a task: the task template and the published ports. Placement and restart policy are
@@ -41,7 +41,7 @@ pub fn spec_id(spec: &Value) -> u64 {
 pub fn unscaled_spec_id(spec: &Value) -> u64 {
     let mut spec = with_replicas(spec, 0);
     if let Some(labels) = spec.get_mut("Labels").and_then(Value::as_object_mut) {
-        labels.retain(|name, _| !scale::LABELS.contains(&name.as_str()));
+        labels.retain(|name, _| !scale::LABELS.contains(&stored::upgrade_label_name(name)));
     }
     spec_id(&spec)
 }

@@ -10,10 +10,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Number, Value, json};
 
-use super::Mode;
 use super::objects::NetworkSpec;
 use super::reader::read_lenient;
 use super::schema::{ServiceMode, SubmittedSpec, TaskTemplate};
+use super::{Mode, stored};
 
 /// Valid JSON text, shared between clones.
 #[derive(Clone, Debug)]
@@ -121,20 +121,19 @@ impl<T> PartialEq for LazySpec<T> {
 
 impl From<&Value> for SubmittedSpec {
     fn from(json: &Value) -> Self {
-        Self {
+        let mut spec = Self {
             task_template: Arc::new(TaskTemplate::of(&json["TaskTemplate"])),
             ..read_lenient(json)
-        }
+        };
+        stored::upgrade_service(&mut spec);
+        spec
     }
 }
 
 impl From<&Value> for NetworkSpec {
     fn from(json: &Value) -> Self {
         let mut spec: Self = read_lenient(json);
-        // Older versions stored options of any type. A network with `"encrypted": true` must stay encrypted.
-        for (name, _) in json["Options"].as_object().into_iter().flatten() {
-            spec.options.entry(name.clone()).or_default();
-        }
+        stored::upgrade_network(&mut spec, json);
         spec
     }
 }

@@ -44,6 +44,7 @@ pub mod schedule;
 pub mod schema;
 pub mod sharing;
 pub mod start_order;
+mod stored;
 pub mod template;
 pub mod timeout;
 pub mod twin;

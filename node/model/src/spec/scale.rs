@@ -15,8 +15,6 @@ const TARGET_LABEL: &str = "shoal.scale.target";
 /// Service label: How long fewer replicas must have been sufficient before a scale-down: `1m` to `24h`, by default
 /// `5m`.
 pub const DELAY_LABEL: &str = "shoal.scale.down-delay";
-/// Applies if [`DELAY_LABEL`] is not set.
-pub const RELEASED_DELAY_LABEL: &str = "shoal.scale.calm";
 /// Service label: How long [a new replica's load](docs/reference/services.md#scaling-up) is ignored: `0s` to `1h`.
 const WARMUP_LABEL: &str = "shoal.scale.warmup";
 /// Service label: The [metric](docs/guides/placement.md#autoscaling): `cpu` (the default), `memory`, `reported` or
@@ -27,12 +25,11 @@ const PER_REPLICA_LABEL: &str = "shoal.scale.per-replica";
 /// Service label: With `true`, a deploy without `shoal.scale` keeps the autoscaling labels. `shoal service scale` sets
 /// this on a stack's service.
 pub const KEEP_LABEL: &str = "shoal.scale.keep";
-pub const LABELS: [&str; 8] = [
+pub const LABELS: [&str; 7] = [
     SCALE_LABEL,
     KEEP_LABEL,
     TARGET_LABEL,
     DELAY_LABEL,
-    RELEASED_DELAY_LABEL,
     WARMUP_LABEL,
     METRIC_LABEL,
     PER_REPLICA_LABEL,
@@ -126,15 +123,14 @@ pub(super) fn parse(spec: &SubmittedSpec, mode: Mode) -> Result<Option<Autoscale
             })?
         }
     };
-    let delay = |name| Some((name, label(spec, name).filter(|text| !text.is_empty())?));
-    let scale_down_delay = match delay(DELAY_LABEL).or(delay(RELEASED_DELAY_LABEL)) {
+    let scale_down_delay = match label(spec, DELAY_LABEL).filter(|text| !text.is_empty()) {
         None => DEFAULT_SCALE_DOWN_DELAY,
-        Some((name, text)) => parse_duration(text)
+        Some(text) => parse_duration(text)
             .ok()
             .filter(|span| (DELAY_BOUNDS.0..=DELAY_BOUNDS.1).contains(span))
             .ok_or_else(|| {
                 invalid(format!(
-                    "label {name}: expected a duration from 1m to 24h, such as 5m, got '{text}'"
+                    "label {DELAY_LABEL}: expected a duration from 1m to 24h, such as 5m, got '{text}'"
                 ))
             })?,
     };
@@ -308,13 +304,6 @@ mod tests {
     }
 
     #[test]
-    fn the_standard_delay_label_overrides_the_released_one() {
-        let labels = json!({ SCALE_LABEL: "1..2", DELAY_LABEL: "2m", RELEASED_DELAY_LABEL: "9m" });
-        let scale = read(labels, Value::Null).unwrap().unwrap();
-        assert_eq!(scale.scale_down_delay, Millis::from_secs(120));
-    }
-
-    #[test]
     fn one_label_is_enough() {
         let found = read(json!({ "shoal.scale": "2..40" }), Value::Null).unwrap().unwrap();
         assert_eq!(
@@ -337,7 +326,7 @@ mod tests {
         assert_eq!(read(json!({}), Value::Null), Ok(None));
         let limits =
             json!({ "Limits": { "NanoCPUs": 500_000_000 }, "Reservations": { "NanoCPUs": 1 } });
-        let labels = json!({ "shoal.scale": " 1 ..= 3 ", "shoal.scale.target": "80%", "shoal.scale.calm": "90s" });
+        let labels = json!({ "shoal.scale": " 1 ..= 3 ", "shoal.scale.target": "80%", "shoal.scale.down-delay": "90s" });
         let found = read(labels, limits).unwrap().unwrap();
         assert_eq!(
             (found.target_load, found.limit, found.scale_down_delay),
@@ -404,7 +393,7 @@ mod tests {
             ("shoal.scale", "5..3"),
             ("shoal.scale", "1..9999999"),
             ("shoal.scale.target", "200"),
-            ("shoal.scale.calm", "5 minutes"),
+            ("shoal.scale.down-delay", "5 minutes"),
             ("shoal.scale.down-delay", "1s"),
             ("shoal.scale.warmup", "2h"),
             ("shoal.scale.metric", "disk"),

@@ -5,7 +5,8 @@ use membership::record::Record;
 use membership::time::Wall;
 
 use super::{ScaleBody, Service, ServiceBody};
-use crate::desired::rollout::{NoopUpdate, Rollout};
+use crate::desired::rollout::Rollout;
+use crate::desired::stored::read_noop_update;
 
 pub(super) fn read_service(
     id: ServiceId,
@@ -26,9 +27,9 @@ pub(super) fn read_service(
     }
     let scaled = chosen.and_then(|(scale, when)| Some((scale.reason?, when)));
     let rollout = rollout.and_then(|r| r.body.as_deref());
-    let noop = rollout.and_then(|bytes| serde_json::from_slice::<NoopUpdate>(bytes).ok());
-    let noop_update = noop.and_then(|noop| noop.noop_update);
     let template = service.spec.as_ref().ok().map(|spec| spec.template.0);
+    let noop = rollout.and_then(|bytes| read_noop_update(bytes, template));
+    let noop_update = noop.and_then(|noop| noop.noop_update);
     let rollout = rollout.and_then(|bytes| serde_json::from_slice::<Rollout>(bytes).ok());
     let is_repeated = noop.is_some_and(|noop| noop.repeats(template, record.stamp));
     let is_rollout_lost = rollout.is_none() && noop.is_some() && !is_repeated;
