@@ -175,7 +175,7 @@ install_binary() {
     echo "Installed $version as $1"
 }
 
-# Older releases have the simulator built in, and the client for macOS has none.
+# The client for macOS has no simulator.
 install_simulator() {
     [ -e "$work/shoal-simulate" ] || return 0
     install_file 755 "$work/shoal-simulate" "$1"

@@ -1,11 +1,13 @@
-//! The budget of the surface that a user can meet. Whatever is released must keep working, so each addition is permanent.
+//! The budget of the surface that a user can meet. Whatever the manual shows must keep working, so an addition is hard to take back.
+//! A name that the manual does not show is not kept, unless it is Docker's spelling or the previous release calls it.
 
-use clap::{Args, Command, CommandFactory};
+use clap::{Arg, Args, Command, CommandFactory};
 use shoal_settings::PartialSettings;
 
 use super::options::{descendants, listed_arguments};
 use super::sources::count_labels;
 use crate::command_line::Cli;
+use crate::previous;
 
 /// The visible commands that can be run. One that only has subcommands does not count.
 const COMMANDS: usize = 133;
@@ -32,4 +34,19 @@ fn the_surface_matches_its_budget() {
         "the numbers of commands, options, settings and labels differ from their budget in {}. Raise one only if nothing that exists can do the job, and say why in the commit",
         file!()
     );
+}
+
+#[test]
+fn no_command_is_hidden_and_no_earlier_name_is_kept() {
+    let allowed = ["list", "remove", "remove-orphans", "no-TTY", previous::JOIN_TIMEOUT_FLAG];
+    let mut pending = vec![Cli::command()];
+    while let Some(command) = pending.pop() {
+        let name = command.get_name();
+        assert!(!command.is_hide_set(), "{name}");
+        let of_options = command.get_arguments().filter_map(Arg::get_all_aliases).flatten();
+        for alias in command.get_all_aliases().chain(of_options) {
+            assert!(allowed.contains(&alias), "{name}: {alias}");
+        }
+        pending.extend(command.get_subcommands().cloned());
+    }
 }

@@ -97,7 +97,7 @@ async fn a_changed_secret_restarts_only_its_users_and_a_repeated_deploy_writes_n
     assert_eq!(server.cluster().core().assets(AssetKind::Secret).len(), 3);
 }
 
-/// The other members of this cluster do not respond to requests, like those of an older release.
+/// The other members of this cluster do not respond to requests.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_that_is_not_known_to_be_shared_is_reported_until_it_is_per_host_or_pinned() {
     let server = Server::start().await;

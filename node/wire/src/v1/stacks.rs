@@ -136,7 +136,7 @@ responses! {
         pub creators: std::collections::BTreeMap<String, String>,
         /// The number of running containers.
         pub containers: usize,
-        /// The containers of the Compose project with the stack's name. A host before protocol 23 reports none.
+        /// The containers of the Compose project with the stack's name. A host of the previous release reports none.
         pub compose_containers: Vec<ComposeContainer>,
     }
 

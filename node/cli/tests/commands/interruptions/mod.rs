@@ -323,6 +323,8 @@ async fn a_signal_does_not_leave_a_removed_service_without_its_successor() {
         let Cores(server) = &Cores::start(&[]).await;
         let first = output_of(&mut deploy::command(server, "deploy -yd", &project("old"))).await;
         assert_eq!(first.code, 0, "{first:?}");
+        let clash = output_of(&mut deploy::command(server, "deploy -yd", &project("new"))).await;
+        assert!(clash.code == 1 && clash.err.contains("--prune removes it first"), "{clash:?}");
         let mut command = deploy::command_without_host(server, &project("new"));
         command.args(words("deploy -yd --prune"));
         let upstream = Upstream::Node(server.socket.clone());
