@@ -9,6 +9,7 @@ use std::ops::Deref;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
+use shoal_model::reason::{Fault, Reason, previous};
 use shoal_model::spec::json::name_of;
 use shoal_model::spec::objects::{AssetSpec, NetworkSpec, NodeSpec};
 use shoal_model::spec::reader::{Mode, read};
@@ -114,6 +115,7 @@ responses! {
         pub state: String,
         pub started_at: String,
         pub message: String,
+        reason: Value,
     }
 
     pub struct JobStatus {
@@ -149,6 +151,7 @@ responses! {
         pub message: Option<String>,
         #[serde(rename = "Err")]
         pub error: Option<String>,
+        reason: Value,
         #[serde(rename = "ContainerStatus")]
         pub container: ContainerStatus,
         pub port_status: PortStatus,
@@ -293,11 +296,27 @@ impl Task {
     }
 }
 
+impl UpdateStatus {
+    /// What the update waits for, if that is a gate.
+    pub fn gate(&self) -> Reason {
+        Reason::deserialize(&self.reason)
+            .unwrap_or_else(|_| previous::decode_status(&self.message, ""))
+    }
+}
+
 impl TaskStatus {
+    /// Its problem, or else its message.
+    pub fn reason(&self) -> Reason {
+        Reason::deserialize(&self.reason).unwrap_or_else(|_| {
+            let [message, error] =
+                [&self.message, &self.error].map(|text| text.as_deref().unwrap_or_default());
+            previous::decode_status(message, error)
+        })
+    }
+
     /// Whether the error says no more than that the container has exited with its code.
     pub fn is_plain_exit(&self) -> bool {
-        let plain = format!("non-zero exit ({})", self.container.exit_code);
-        self.error.as_ref().is_some_and(|error| error.ends_with(&plain))
+        matches!(self.reason(), Reason::Failed(Fault::Exited { .. }))
     }
 }
 

@@ -138,7 +138,7 @@ impl Client {
     }
 
     pub async fn tasks(&self, filters: &Filters) -> Response<Vec<Task>> {
-        self.read(&format!("/tasks?{filters}")).await
+        self.read(&format!("/tasks?reasons=true&{filters}")).await
     }
 
     pub async fn task(&self, id: &str) -> Response<Task> {

@@ -144,16 +144,16 @@ impl Node {
             previous_spec: service.previous(),
             update_status: service.rollout.as_ref().filter(|_| service.origin.is_none()).map(
                 |rollout| {
-                    // While an update waits for pod deletions, a predeploy job or a canary, that replaces the recorded
-                    // message.
                     let gate = rollout.is_running().then(|| match service.updates_on_delete() {
                         true => Some(Wait::PodDeletions.into()),
                         false => describe_gate(&self.env.view, &self.traffic, service),
                     });
+                    let gate = gate.flatten();
                     UpdateStatus {
                         message: gate
-                            .flatten()
-                            .map_or_else(|| rollout.message.clone(), |gate| gate.to_string()),
+                            .as_ref()
+                            .map_or_else(|| rollout.message.clone(), ToString::to_string),
+                        gate,
                         ..rollout.status()
                     }
                 },

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::time::{Instant, Millis};
 use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
-use shoal_model::reason::{Reason, Wait};
 use shoal_model::slot::TaskState;
 
 use crate::convergence::CRASH_LOOP_LIMIT;
@@ -233,11 +232,6 @@ impl Rollout {
                 progress.detail = format!("waiting for {check}");
                 progress.is_starting = true;
             }
-            // An older node does not report that a task is starting.
-            progress.is_starting |= matches!(
-                Reason::decode(&progress.detail),
-                Reason::Waiting(Wait::StartupProbe | Wait::FailingStartupProbe { .. })
-            );
         }
     }
 

@@ -32,9 +32,13 @@ pub(crate) async fn list(api: Api, params: Params) -> Result<Response, ApiError>
     let mut tasks = select(&api, &filters).await?;
     tasks.distinct.sort_by_cached_key(TaskInfo::id);
     let attachments = attachments_of(&api, &tasks.distinct).await;
+    let shows_reasons = params.flag("reasons");
     let response = json_stream::respond("[", |mut writer| async move {
         for view in &tasks.distinct {
             let mut item = task(view, &attachments);
+            if shows_reasons {
+                item.show_reason(view);
+            }
             for (slot, id) in once((view.slot(), view.id())).chain(tasks.repeated_slots(view)) {
                 item.set_identity(slot, id);
                 let container_name = || format!("{}.{slot}.{id}", view.service_name);

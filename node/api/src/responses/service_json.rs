@@ -182,6 +182,7 @@ fn scheduled_status(view: &ServiceInfo) -> Option<UpdateStatus> {
         started: view.updated,
         completed: Some(view.updated),
         message: "the job runs on its schedule".to_owned(),
+        gate: None,
     })
 }
 
@@ -193,6 +194,9 @@ fn update_status(status: &UpdateStatus) -> Value {
     });
     if let Some(completed) = status.completed {
         out["CompletedAt"] = json!(rfc3339::from_wall(completed));
+    }
+    if let Some(gate) = &status.gate {
+        out["Reason"] = json!(gate);
     }
     out
 }

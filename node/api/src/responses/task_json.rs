@@ -6,6 +6,7 @@ use membership::id::TaskId;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use shoal_model::io::answers::TaskInfo;
+use shoal_model::reason::Reason;
 use shoal_model::rfc3339;
 use shoal_model::slot::{PortStatus, Slot};
 use shoal_model::spec::json::JsonText;
@@ -39,7 +40,13 @@ pub(crate) struct Task<'a> {
     job_iteration: Option<Version>,
 }
 
-impl Task<'_> {
+impl<'a> Task<'a> {
+    /// Adds the kind and the value of the task's problem, or else of its message. Swarm has neither.
+    pub(crate) fn show_reason(&mut self, view: &'a TaskInfo) {
+        let reason = view.status.problem().unwrap_or(&view.status.message);
+        (self.status.kind, self.status.reason) = (Some(reason.kind()), Some(reason));
+    }
+
     /// Turns a placeholder into one of its repeats.
     pub(crate) fn set_identity(&mut self, slot: Slot, id: TaskId) {
         self.id = id;
@@ -64,6 +71,10 @@ struct Status<'a> {
     message: String,
     #[serde(rename = "Err", skip_serializing_if = "Option::is_none")]
     error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'a Reason>,
     /// Present even if the task never had a container, but absent if it has no node.
     #[serde(rename = "ContainerStatus", skip_serializing_if = "Option::is_none")]
     container: Option<Container<'a>>,
@@ -139,6 +150,8 @@ fn task_status(view: &TaskInfo) -> Status<'_> {
         message: escape_line(&status.message.to_string()),
         // The docker CLI does not print `Message`, so image transfer progress goes into the error column.
         error: view.describe_problem().as_deref().map(escape_line),
+        kind: None,
+        reason: None,
         container: if view.node.is_some() { Some(container) } else { None },
         ports: HostPorts { ports: status.ports.iter().map(port).collect() },
     }

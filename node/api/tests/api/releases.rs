@@ -122,6 +122,9 @@ async fn the_first_deploy_waits_for_its_predeploy_job() {
     server.post("/services/create", &spec).await.expect(201);
     assert!(server.running_images("web").await.is_empty());
     assert!(server.get("/tasks").await.text().contains("waiting for web.predeploy to succeed"));
+    assert!(!server.get("/tasks").await.text().contains(r#""Kind""#));
+    let reason = r#""Kind":"migration","Reason":{"Waiting":{"Predeploy":{"job":"web.predeploy"}}}"#;
+    assert!(server.get("/tasks?reasons=true").await.text().contains(reason));
     server.cluster().exit("web.predeploy.0", 0, None);
     assert_eq!(server.running_images("web").await, ["web:1"; 3]);
 }

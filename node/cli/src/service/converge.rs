@@ -37,9 +37,23 @@ pub(super) struct Progress {
     job: bool,
     /// The reasons why tasks are not running, with the number of tasks for each.
     pub(super) reasons: BTreeMap<String, usize>,
+    /// The line about a task that a restore holds until an operator resumes it.
+    hold: Option<String>,
+    /// The line about the failure of the command that runs before a deploy.
+    failed_predeploy: Option<String>,
 }
 
 impl Progress {
+    /// Keeps the line of an obstacle that ends the wait.
+    fn note_obstacle(&mut self, reason: &Reason, line: &str) {
+        let kept = match reason {
+            Reason::Blocked(Obstacle::AwaitsResume { .. }) => &mut self.hold,
+            Reason::Blocked(Obstacle::FailedPredeploy { .. }) => &mut self.failed_predeploy,
+            _ => return,
+        };
+        kept.get_or_insert_with(|| line.to_owned());
+    }
+
     /// Returns the word for the counted state.
     pub(super) fn counted_state(&self) -> &'static str {
         if self.job { "done" } else { "running" }
@@ -275,7 +289,7 @@ impl<'a> Watcher<'a> {
     fn report_hold(&self, progress: &Progress) -> bool {
         let Self { display, operation, .. } = *self;
         if matches!(operation, Operation::Resume)
-            && let Some(hold) = progress.reasons.keys().find(|line| awaits_resume(line))
+            && let Some(hold) = &progress.hold
         {
             display.print_line(hold);
             return true;
@@ -303,6 +317,7 @@ impl<'a> Watcher<'a> {
         let Self { display, operation, .. } = *self;
         let update = service.update_state();
         let message = service.update_status.as_ref().map_or("", |status| &status.message);
+        let gate = service.update_status.as_ref().map(|status| status.gate()).unwrap_or_default();
         match update {
             "paused" => {
                 let name = service.name();
@@ -315,11 +330,12 @@ impl<'a> Watcher<'a> {
                 display.print_line(&format!("rolling back: {message}"));
                 self.rollback_reason = Some(message.to_owned());
             }
-            "updating" if Reason::decode(message).awaits_promotion() => {
+            "updating" if gate.awaits_promotion() => {
                 display.print_line(message);
                 return Ok(true);
             }
             "updating" if progress.running == 0 && progress.reasons.is_empty() => {
+                progress.note_obstacle(&gate, message);
                 progress.reasons.insert(message.to_owned(), progress.desired);
             }
             _ => {}
@@ -352,7 +368,7 @@ impl<'a> Watcher<'a> {
     /// Fails if the command that runs before a deploy has failed.
     fn check_predeploy(progress: &Progress) -> Outcome {
         // A new service has no update that could pause.
-        if let Some(reason) = progress.reasons.keys().find(|line| has_failed_predeploy(line)) {
+        if let Some(reason) = &progress.failed_predeploy {
             return Err(Failure::not_converged(reason.clone()));
         }
         Ok(())
@@ -491,6 +507,7 @@ fn progress(service: &Service, tasks: &[Task], nodes: &[Node]) -> Progress {
                 let elapsed = Millis::from_secs(seconds.unwrap_or(0).max(0).unsigned_abs());
                 reason.extend(start_period.describe(elapsed).map(|period| format!(", {period}")));
             }
+            out.note_obstacle(&task.status.reason(), &reason);
             *out.reasons.entry(reason).or_default() += 1;
         }
     }
@@ -535,7 +552,7 @@ fn job_progress(service: &Service, tasks: &[Task]) -> Progress {
         running: count(0),
         failed: count(2),
         job: true,
-        reasons: BTreeMap::new(),
+        ..Progress::default()
     };
     for (_, task) in slots.values().filter(|(order, _)| *order > 0) {
         *out.reasons.entry(task_reason(task)).or_default() += 1;
@@ -548,15 +565,6 @@ type Slot<'a> = (Option<u64>, &'a str);
 
 fn slot_of(task: &Task, is_global: bool) -> Slot<'_> {
     if is_global { (None, task.node()) } else { (task.slot, "") }
-}
-
-fn awaits_resume(line: &str) -> bool {
-    Reason::decode_quoted(line)
-        .any(|reason| matches!(reason, Reason::Blocked(Obstacle::AwaitsResume { .. })))
-}
-
-fn has_failed_predeploy(line: &str) -> bool {
-    matches!(Reason::decode(line), Reason::Blocked(Obstacle::FailedPredeploy { .. }))
 }
 
 fn task_reason(task: &Task) -> String {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde_json::{Value, json};
-use shoal_model::reason::{Activity, Reason};
+use shoal_model::reason::Activity;
 
 use super::FormatFlag;
 use crate::age;
@@ -147,7 +147,7 @@ impl TaskRow {
         let template = self.task.template();
         let image = &template.container().image;
         let mut current = format!("{} {}", capitalize(&status.state), age::ago(&status.timestamp));
-        if status.message.as_deref().map(Reason::decode) == Some(Activity::Primary.into()) {
+        if status.message == Some(Activity::Primary.to_string()) {
             current += " (primary)";
         }
         vec![
@@ -164,8 +164,6 @@ impl TaskRow {
 
     fn as_json(&self) -> Value {
         let status = &self.task.status;
-        let [message, error] =
-            [&status.message, &status.error].map(|text| text.as_deref().unwrap_or_default());
         json!({
             "id": self.task.id,
             "service": self.service,
@@ -180,7 +178,7 @@ impl TaskRow {
             "created": self.task.created_at,
             "message": status.message,
             "error": status.error,
-            "kind": Reason::decode_status(message, error).kind(),
+            "kind": status.reason().kind(),
             "container": status.container.id,
             "ports": status.port_status.ports,
         })

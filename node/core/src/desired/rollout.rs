@@ -167,6 +167,7 @@ impl Rollout {
             started: Wall(self.started_ms),
             completed: self.completed_ms.map(Wall),
             message: self.message.clone(),
+            gate: None,
         }
     }
 }

@@ -6,7 +6,6 @@ use membership::record::Digest;
 use membership::time::Wall;
 use serde_json::Value;
 use shoal_model::io::command::CommandError;
-use shoal_model::reason::decode::is_about_closed_route;
 use shoal_model::slot::Slot;
 use shoal_model::spec::json::name_of;
 use shoal_model::spec::{ServiceSpec, is_equivalent, with_replicas};
@@ -74,7 +73,8 @@ impl Node {
         let removed =
             Vec::from_iter(removed.iter().filter_map(|id| Some(view.services().get(*id)?.name())));
         for preview in services.iter_mut().flatten() {
-            preview.warnings.retain(|warning| !is_about_closed_route(warning));
+            let alone = closed_route_warnings(view, &[], &[], &preview.spec);
+            preview.warnings.retain(|warning| !alone.contains(warning));
             preview.warnings.extend(closed_route_warnings(view, &specs, &removed, &preview.spec));
         }
         DeployPreview { services, before, after }

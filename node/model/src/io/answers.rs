@@ -92,6 +92,8 @@ pub struct UpdateStatus {
     pub started: Wall,
     pub completed: Option<Wall>,
     pub message: String,
+    /// What the update waits for, if that is a predeploy job, a canary or the deletion of pods. The message is then its sentence.
+    pub gate: Option<Reason>,
 }
 
 /// The desired state of a task, as in Swarm.

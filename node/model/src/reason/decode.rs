@@ -28,21 +28,6 @@ impl Reason {
             .unwrap_or_else(|| Self::Other(text.to_owned()))
     }
 
-    /// Reads a task's status in Docker's API: its error, or else its message. There, a health check's output follows the error.
-    pub fn decode_status(message: &str, error: &str) -> Self {
-        let error = error
-            .split_once("last health check: ")
-            .map_or(error, |(error, _)| error.trim_end_matches("; "));
-        Self::decode(if error.is_empty() { message } else { error })
-    }
-
-    /// The reasons that a line of progress may quote. Its forms are `REASON`, `STATE: REASON` and `SUBJECT (REASON)`.
-    pub fn decode_quoted(line: &str) -> impl Iterator<Item = Self> {
-        let after_state = line.split_once(": ").map(|(_, reason)| reason);
-        let aside = line.strip_suffix(')').and_then(|line| Some(line.split_once(" (")?.1));
-        [Some(line), after_state, aside].into_iter().flatten().map(Self::decode)
-    }
-
     fn decode_of_container(text: &str) -> Option<Self> {
         let (container, reason) = text.split_once(": ")?;
         let (noun, name) = container.rsplit_once(' ')?;

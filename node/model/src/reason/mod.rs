@@ -10,6 +10,7 @@ pub mod decode;
 pub mod encoding;
 mod ended;
 mod hosts;
+pub mod previous;
 mod refusal;
 mod running;
 mod sentences;

@@ -73,7 +73,7 @@ fn the_manual_lists_every_kind() {
 #[test]
 fn a_status_in_dockers_api_has_the_kind_of_its_error_or_else_its_message() {
     let output = crate::io::answers::describe_check_output("exit code 1");
-    let kind = |message, error: &str| Reason::decode_status(message, error).kind();
+    let kind = |message, error: &str| previous::decode_status(message, error).kind();
     assert_eq!(kind("replaced by a newer task", ""), "replaced");
     assert_eq!(kind("ended", "task: non-zero exit (1)"), "exited");
     assert_eq!(kind("started", "container web: its readiness probe fails: exit code 1"), "unready");
@@ -147,17 +147,6 @@ fn decisions_survive_truncation() {
 fn deep_nesting_does_not_exhaust_the_stack() {
     let text = "its update is delayed: ".repeat(50_000);
     assert!(Reason::decode(&text).to_string() == text);
-}
-
-#[test]
-fn a_line_of_progress_quotes_its_reason() {
-    let hold = Obstacle::AwaitsResume { hold: "it is a drill".into(), service: "db".into() };
-    for line in
-        [format!("{hold}"), format!("pending: {hold}"), format!("waiting for db.1 ({hold})")]
-    {
-        let is_hold = |reason| matches!(reason, Reason::Blocked(quoted) if quoted == hold);
-        assert!(Reason::decode_quoted(&line).any(is_hold), "{line}");
-    }
 }
 
 #[test]

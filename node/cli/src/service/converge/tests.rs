@@ -70,6 +70,22 @@ fn each_slot_counts_once_and_down_nodes_do_not() {
 }
 
 #[test]
+fn a_hold_is_recognised_by_its_value_or_else_by_the_sentence_of_the_previous_release() {
+    let hold = |status: Value| {
+        let tasks = json!([{"Slot": 1, "DesiredState": "running", "Status": status}]);
+        progress(&replicated(1), &tasks, &nodes()).hold
+    };
+    let reason = Obstacle::AwaitsResume { hold: "it is a drill".into(), service: "db".into() };
+    let (text, value) = (reason.to_string(), Reason::from(reason));
+    assert_eq!(
+        hold(json!({"State": "pending", "Err": "x", "Reason": value})).unwrap(),
+        "pending: x"
+    );
+    assert_eq!(hold(json!({"State": "pending", "Err": text, "Reason": {"Other": text}})), None);
+    assert!(hold(json!({"State": "pending", "Err": text})).is_some());
+}
+
+#[test]
 fn scale_down_converges_once_surplus_tasks_are_marked_for_removal() {
     let mut tasks = json!([task(1, "a", "running", "running"), task(2, "a", "running", "running")]);
     assert!(!progress(&replicated(1), &tasks, &nodes()).is_ready(false));
