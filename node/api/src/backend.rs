@@ -22,6 +22,7 @@ use shoal_model::io::Notice;
 use shoal_model::io::answers::{Availability, WriterTermInfo};
 use shoal_model::io::command::CommandError;
 use shoal_model::io::network::encryption::OverlayTransport;
+use shoal_model::io::problem::Problem;
 use shoal_model::spec::floating::Address;
 use shoal_secrets::vault::Vault;
 use shoal_volumes::admin::VolumeAdmin;
@@ -200,7 +201,7 @@ pub struct ProcessStatus {
     pub advertised_network: Option<String>,
     pub runtime: &'static str,
     pub failover_suspension: Option<FailoverSuspension>,
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Problem>,
 }
 
 /// A replicated volume. A state is `None` if its host does not respond.

@@ -179,7 +179,7 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
         }
         Notice::Task { .. }
         | Notice::Conflict { .. }
-        | Notice::Warning { .. }
+        | Notice::Warning(_)
         | Notice::WarningWithdrawn { .. }
         | Notice::Problems { .. }
         | Notice::FailoverSuspended { .. } => return None,

@@ -1,7 +1,9 @@
 //! The problems in the report of a host, as the status lists them and as they alert.
 
+use std::collections::BTreeMap;
+
 use shoal_model::io::notifications::Urgency;
-use shoal_model::io::problem::{Problem, ProblemKind, Subject, decode};
+use shoal_model::io::problem::{Problem, ProblemKind, Subject};
 
 use crate::backend::{HostReport, UnprotectedImage};
 
@@ -26,7 +28,7 @@ pub(crate) fn outages(host: &str, report: &HostReport, can_drain: bool) -> Vec<P
     frozen.chain(images).chain(disks).collect()
 }
 
-/// All disks of the host are one problem here.
+/// All disks of the host are one problem here, and so are the warnings of one topic.
 pub(crate) fn to_announce(host: &str, report: &HostReport) -> Vec<Problem> {
     let mut problems = Vec::new();
     if !report.disks.is_empty() {
@@ -36,9 +38,13 @@ pub(crate) fn to_announce(host: &str, report: &HostReport) -> Vec<Problem> {
         .extend(report.images.iter().take(MAX_IMAGES).map(|image| unprotected_image(host, image)));
     // A full disk causes several warnings, which need no message if it is cleared soon.
     let urgency = if report.disks.is_empty() { Urgency::Transient } else { Urgency::Planned };
-    for warning in report.warnings.iter().take(MAX_WARNINGS) {
-        let problem = Problem::of_host(ProblemKind::HostWarning, host, warning);
-        problems.push(problem.with_instance(decode::topic(warning)).with_urgency(urgency));
+    let mut topics: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for warning in &report.warnings {
+        topics.entry(&warning.topic).or_default().push(&warning.text);
+    }
+    for (topic, texts) in topics.into_iter().take(MAX_WARNINGS) {
+        let problem = Problem::of_host(ProblemKind::HostWarning, host, texts.join("; "));
+        problems.push(problem.with_instance(topic).with_urgency(urgency));
     }
     problems
 }
@@ -49,4 +55,20 @@ fn unprotected_image(host: &str, image: &UnprotectedImage) -> Problem {
         .with_instance(host)
         // Copying the image of a new deployment can take minutes.
         .with_urgency(Urgency::Planned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warnings_of_one_topic_share_an_alert() {
+        let warnings = [("DNS", "a"), ("store", "b"), ("DNS", "c")];
+        let warnings = warnings.map(|(topic, text)| Problem::local_warning(topic, text).into());
+        let report = HostReport { warnings: warnings.into(), ..HostReport::default() };
+        let problems = to_announce("h1", &report);
+        let alerts =
+            Vec::from_iter(problems.iter().map(|problem| (&*problem.instance, &*problem.summary)));
+        assert_eq!(alerts, [("DNS", "a; c"), ("store", "b")]);
+    }
 }

@@ -41,7 +41,7 @@ pub(crate) async fn record_incidents(Handles { core, notices, history, .. }: Han
         tokio::select! {
             notice = notices.recv() => match notice {
                 Ok(Notice::Task { .. } | Notice::Service { .. }) => {}
-                Ok(Notice::Warning { text }) if is_repeated(&mut warned, &text, Instant::now()) => {}
+                Ok(Notice::Warning(problem)) if is_repeated(&mut warned, &problem.summary, Instant::now()) => {}
                 Ok(notice) => {
                     let incidents = Arc::clone(&incidents);
                     events.extend(core.read(move |node| locked(&incidents).note(node, notice, wall_now())).await);

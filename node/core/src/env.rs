@@ -8,6 +8,7 @@ use membership::message::Message;
 use membership::time::{Instant, Now, Wall};
 use rand_chacha::ChaCha8Rng;
 use shoal_model::io::event::Event;
+use shoal_model::io::problem::{Problem, ProblemKind};
 use shoal_model::io::{CommandId, Effect, Notice};
 use shoal_model::settings::Settings;
 
@@ -54,6 +55,9 @@ impl Env {
     }
 
     pub(crate) fn warn(&mut self, text: String) {
-        self.out.push(Effect::Notice(Notice::Warning { text }));
+        self.out.push(Effect::Notice(Notice::Warning(Problem::of_cluster(
+            ProblemKind::HostWarning,
+            text,
+        ))));
     }
 }

@@ -22,6 +22,7 @@ use shoal_model::io::certificates::Certificates;
 use shoal_model::io::command::{Command, CommandError, CommandErrorKind, Reply};
 use shoal_model::io::hosts::{CapacityReport, HostLists};
 use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::problem::Problem;
 use shoal_model::io::volumes::{Leases, VolumeAssignments};
 use shoal_model::io::{BusyReplicas, CommandId, Effect, Input, Measured, Notice, PersistId};
 use shoal_network::floating::AddressDriver;
@@ -259,7 +260,6 @@ impl CoreLoop {
                     images,
                     load,
                     report,
-                    self.reporter.timing_profile(),
                     hour,
                     &self.gauges.requests.log,
                     &self.volume_status,
@@ -297,7 +297,7 @@ impl CoreLoop {
             GossipEvent::GroupFull { members, refused } => {
                 let joiner = refused.map_or_else(|| "a node".to_owned(), |id| format!("node {id}"));
                 let text = format!("the cluster is full ({members} members): {joiner} was refused");
-                self.notice(Notice::Warning { text });
+                self.notice(Notice::Warning(Problem::local_warning("joining", text)));
                 return None;
             }
         };

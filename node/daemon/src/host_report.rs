@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use membership::wire::Versioned;
 use nix::sys::statvfs::statvfs;
-use serde::{Deserialize, Serialize};
 use shoal_api::audit::AuditLog;
 use shoal_api::event_history::EventHistory;
 use shoal_engine::DockerClient;
-use shoal_handle::status::{DiskUsage, HostReport, UnprotectedImage};
+use shoal_handle::status::{DiskUsage, HostReport, HostWarning};
 use shoal_images::Images;
+use shoal_model::io::problem::Problem;
 use shoal_model::units::format_size;
 use shoal_network::DriverStatus;
 use shoal_settings::Profile;
@@ -31,36 +30,6 @@ const LOW_BYTES: u64 = 2_000_000_000;
 const LOW_INODES: u64 = 10_000;
 /// Maximum number of entries in each list of a report.
 const MAX_ENTRIES: usize = 100;
-
-/// The frame that follows a [`HostReport`].
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct ImageReport(pub(super) Vec<UnprotectedImage>);
-
-impl Versioned for ImageReport {
-    const TAG: u8 = b'J';
-    const VERSION: u8 = 1;
-    const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
-}
-
-/// The frame that follows an [`ImageReport`].
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct DiskReport(pub(super) Vec<DiskUsage>);
-
-impl Versioned for DiskReport {
-    const TAG: u8 = b'U';
-    const VERSION: u8 = 1;
-    const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
-}
-
-/// The frame that follows a [`DiskReport`]: the name of the host's timing profile.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct TimingReport(pub(super) String);
-
-impl Versioned for TimingReport {
-    const TAG: u8 = b'W';
-    const VERSION: u8 = 1;
-    const LIMIT: usize = 64;
-}
 
 /// Builds this host's report.
 #[derive(Clone, Debug)]
@@ -99,16 +68,17 @@ impl Reporter {
                 Vec::new(),
             )
         });
-        let mut warnings: Vec<String> = self.local_status().warnings.persistent().collect();
+        let mut warnings = self.local_status().warnings.persistent();
         warnings.extend(second_writers);
         warnings.extend(self.driver_warnings());
-        warnings.truncate(MAX_ENTRIES);
+        let warnings = warnings.into_iter().take(MAX_ENTRIES).map(HostWarning::from).collect();
+        let timing_profile = self.timing_profile().name().to_owned();
         let images =
             self.images.iter().flat_map(|images| images.unprotected()).take(MAX_ENTRIES).collect();
-        HostReport { frozen, disks, warnings, images, disk_usage }
+        HostReport { frozen, disks, warnings, images, disk_usage, timing_profile }
     }
 
-    async fn second_writers(&self) -> Vec<String> {
+    async fn second_writers(&self) -> Vec<Problem> {
         match &self.volume_admin {
             Some(admin) => admin.second_writer_warnings().await,
             None => Vec::new(),
@@ -116,14 +86,17 @@ impl Reporter {
     }
 
     /// The warnings that components outside the core keep themselves.
-    pub(super) fn driver_warnings(&self) -> Vec<String> {
-        let mut warnings = self.networks.borrow().warnings.to_vec();
-        warnings.extend(self.audit.journal.warning());
-        warnings.extend(self.history.journal.warning());
-        warnings.extend(locked(&self.lock_problem).clone());
+    pub(super) fn driver_warnings(&self) -> Vec<Problem> {
+        let of = |topic: &'static str| move |text: String| Problem::local_warning(topic, text);
+        let mut warnings =
+            Vec::from_iter(self.networks.borrow().warnings.iter().cloned().map(of("networks")));
+        warnings.extend(self.audit.journal.warning().map(of("audit log")));
+        warnings.extend(self.history.journal.warning().map(of("event history")));
+        warnings.extend(locked(&self.lock_problem).clone().map(of("key lock")));
         warnings.extend(self.volume_admin.iter().flat_map(|admin| admin.warnings()));
-        warnings.extend(self.gossip.outdated_nodes().iter().map(ToString::to_string));
-        warnings.extend(supervisor::panic_warning());
+        let outdated = self.gossip.outdated_nodes().into_iter().map(|error| error.to_string());
+        warnings.extend(outdated.map(of("outdated nodes")));
+        warnings.extend(supervisor::panic_warning().map(of("panic")));
         warnings
     }
 
@@ -183,18 +156,5 @@ mod tests {
         assert_eq!(shortage((GB, 5 * GB), (0, 0)), None);
         assert_eq!(shortage((40 * GB, 4_000 * GB), (50_000, 9_000_000)), None);
         assert_eq!(shortage((GB, 5 * GB), (3, 900)).unwrap(), "3 of 900 inodes free");
-    }
-
-    #[test]
-    fn the_layout_of_a_report_is_fixed() {
-        let frozen = vec![("a".to_owned(), "b".to_owned())];
-        let report = HostReport { frozen, disks: vec!["c".to_owned()], ..HostReport::default() };
-        let images =
-            ImageReport(vec![UnprotectedImage { service: "a".into(), reason: "b".into() }]);
-        assert_eq!(membership::wire::encode(&images).unwrap(), b"J\x01\x01\x01a\x01b");
-        let disks = DiskReport(vec![DiskUsage { path: "/".into(), used_bytes: 2, free_bytes: 3 }]);
-        assert_eq!(membership::wire::encode(&disks).unwrap(), b"U\x01\x01\x01/\x02\x03");
-        assert_eq!(membership::wire::encode(&TimingReport("wan".into())).unwrap(), b"W\x01\x03wan");
-        assert_eq!(membership::wire::encode(&report).unwrap(), b"P\x01\x01\x01a\x01b\x01\x01c\x00");
     }
 }

@@ -40,6 +40,7 @@ mod path_checks;
 mod peer_paths;
 mod peer_rpc;
 mod pools;
+mod previous;
 mod profile;
 mod saved_logs;
 mod startup;

@@ -10,6 +10,7 @@ use membership::member::Profile;
 use membership::time::{Millis, Wall};
 use shoal_handle::status::FailoverSuspension;
 use shoal_model::io::Notice;
+use shoal_model::io::problem::Problem;
 use shoal_settings::Settings;
 use shoal_system::problems::Problems;
 
@@ -57,7 +58,7 @@ impl LocalStatus {
 #[derive(Debug, Default)]
 pub(super) struct WarningLog {
     /// One-off warnings with the time of their last occurrence, oldest first.
-    recent: VecDeque<(Wall, String)>,
+    recent: VecDeque<(Wall, Problem)>,
     /// Persistent problems, by subject.
     persistent: BTreeMap<String, Vec<String>>,
     pub(super) drivers: Problems,
@@ -66,14 +67,16 @@ pub(super) struct WarningLog {
 impl WarningLog {
     fn record(&mut self, notice: &Notice, wall: Wall) {
         match notice {
-            Notice::Warning { text } => {
-                self.recent.retain(|(_, known)| known != text);
-                self.recent.push_back((wall, text.clone()));
+            Notice::Warning(problem) => {
+                self.recent.retain(|(_, known)| known != problem);
+                self.recent.push_back((wall, problem.clone()));
                 while self.recent.len() > MAX_WARNINGS {
                     self.recent.pop_front();
                 }
             }
-            Notice::WarningWithdrawn { text } => self.recent.retain(|(_, known)| known != text),
+            Notice::WarningWithdrawn { text } => {
+                self.recent.retain(|(_, known)| known.summary != *text)
+            }
             Notice::Problems { about, texts } if texts.is_empty() => {
                 self.persistent.remove(about);
             }
@@ -84,18 +87,29 @@ impl WarningLog {
         }
     }
 
-    pub(super) fn persistent(&self) -> impl Iterator<Item = String> + '_ {
-        self.persistent.values().flatten().cloned().chain(self.drivers.list())
+    pub(super) fn persistent(&self) -> Vec<Problem> {
+        let of_drivers = self.drivers.by_component();
+        let of_core = self.persistent.iter().map(|(about, texts)| (about.as_str(), texts));
+        let all = of_core.chain(of_drivers.iter().map(|(component, texts)| (*component, texts)));
+        all.flat_map(|(topic, texts)| {
+            texts.iter().map(move |text| Problem::local_warning(topic, text))
+        })
+        .collect()
     }
 
-    pub(super) fn at(&self, wall: Wall) -> impl Iterator<Item = String> + '_ {
+    pub(super) fn at(&self, wall: Wall) -> impl Iterator<Item = Problem> + '_ {
         let is_recent = move |at: Wall| wall.since(at) < WARNING_TTL;
         let recent = self.recent.iter().filter(move |(at, _)| is_recent(*at));
         // Without its age, an event would read as the current state.
-        self.persistent().chain(recent.map(move |(at, text)| match wall.since(*at).0 / 60_000 {
-            0 => text.clone(),
-            minutes => format!("{text} (reported {minutes} min ago)"),
-        }))
+        self.persistent().into_iter().chain(recent.map(
+            move |(at, problem)| match wall.since(*at).0 / 60_000 {
+                0 => problem.clone(),
+                minutes => Problem {
+                    summary: format!("{} (reported {minutes} min ago)", problem.summary),
+                    ..problem.clone()
+                },
+            },
+        ))
     }
 }
 
@@ -107,10 +121,13 @@ mod tests {
     fn a_warning_shows_its_age_until_it_is_withdrawn() {
         let mut log = WarningLog::default();
         for text in ["a", "b"] {
-            log.record(&Notice::Warning { text: text.to_owned() }, Wall(0));
+            log.record(&Notice::Warning(Problem::local_warning("", text)), Wall(0));
         }
         log.record(&Notice::WarningWithdrawn { text: "a".to_owned() }, Wall(0));
-        assert_eq!(Vec::from_iter(log.at(Wall(150_000))), ["b (reported 2 min ago)"]);
+        assert_eq!(
+            Vec::from_iter(log.at(Wall(150_000)).map(|problem| problem.summary)),
+            ["b (reported 2 min ago)"]
+        );
     }
 
     #[test]
@@ -120,10 +137,12 @@ mod tests {
             about: "networks".to_owned(),
             texts: texts.iter().map(|text| (*text).to_owned()).collect(),
         };
-        let visible = |log: &WarningLog, at| log.at(Wall(at)).collect::<Vec<_>>();
+        let visible = |log: &WarningLog, at| {
+            log.at(Wall(at)).map(|problem| problem.summary).collect::<Vec<_>>()
+        };
         log.record(&trouble(&["a cannot be taken down", "b"]), Wall(0));
         for at in [0, 5] {
-            log.record(&Notice::Warning { text: "once".to_owned() }, Wall(at));
+            log.record(&Notice::Warning(Problem::local_warning("", "once")), Wall(at));
         }
         log.record(&Notice::Conflict { text: "has a list of its own".to_owned() }, Wall(0));
         assert_eq!(visible(&log, 10), ["a cannot be taken down", "b", "once"]);

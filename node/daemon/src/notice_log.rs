@@ -19,7 +19,8 @@ pub(super) fn log(notice: &Notice) {
             info!(service = %service_name, %slot, %task, state = state.name(), %text, "task");
         }
         Notice::Host { name, change, reason } => info!(%name, ?change, %reason, "host"),
-        Notice::Conflict { text } | Notice::Warning { text } => warn!("{text}"),
+        Notice::Conflict { text } => warn!("{text}"),
+        Notice::Warning(problem) => warn!("{problem}"),
         Notice::WarningWithdrawn { text } => info!("no longer applies: {text}"),
         Notice::Problems { about, texts } if texts.is_empty() => info!("{about}: resolved"),
         Notice::Problems { texts, .. } => texts.iter().for_each(|text| warn!("{text}")),

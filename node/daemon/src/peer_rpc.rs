@@ -11,7 +11,7 @@ use shoal_api::event_history::EventHistory;
 use shoal_api::journal::Journal;
 use shoal_engine::logs::{LogFrame, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 use shoal_handle::peer_request::PeerRequest;
-use shoal_handle::status::HostReport;
+use shoal_handle::status::{HostReport, HostWarning};
 use shoal_images::Images;
 use shoal_metrics::{AccessLog, HostLoad, ServiceHour, UsageHistory};
 use shoal_runtime::Runtime;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-use super::host_report::{DiskReport, ImageReport, TimingReport};
+use super::previous;
 use super::saved_logs::SavedLogs;
 
 /// Timeout for a peer's response.
@@ -95,22 +95,20 @@ pub(super) async fn report(
     profile: Profile,
 ) -> Option<HostReport> {
     let mut reader = gossip.call(node, &wire::encode(&PeerRequest::Report).ok()?).await.ok()?;
-    let bytes = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()??.ok()?;
-    let mut report: HostReport = wire::decode(&bytes).ok()?;
-    if let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()? {
-        report.images = wire::decode::<ImageReport>(&frame.ok()?).ok()?.0;
-        if let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()? {
-            report.disk_usage = wire::decode::<DiskReport>(&frame.ok()?).ok()?.0;
-            if let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()? {
-                let TimingReport(theirs) = wire::decode(&frame.ok()?).ok()?;
-                if theirs != profile.name() {
-                    report.warnings.push(format!(
-                        "its timing profile is {theirs}, but this node's is {}. Fenced services stop by the faster profile and fail over by the slower one until all members use the same --profile",
-                        profile.name()
-                    ));
-                }
-            }
-        }
+    let mut frames = Vec::new();
+    while frames.len() <= previous::REPORT_FRAMES
+        && let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()?
+    {
+        frames.push(frame.ok()?);
+    }
+    let current = wire::decode::<HostReport>(frames.last()?).ok();
+    let mut report = current.or_else(|| previous::decode_report(&frames))?;
+    let (theirs, own) = (&report.timing_profile, profile.name());
+    if theirs != own {
+        let text = format!(
+            "its timing profile is {theirs}, but this node's is {own}. Fenced services stop by the faster profile and fail over by the slower one until all members use the same --profile"
+        );
+        report.warnings.push(HostWarning { topic: "timing profile".to_owned(), text });
     }
     Some(report)
 }
@@ -168,7 +166,6 @@ pub(super) fn serve<
     images: Option<&Arc<Images>>,
     load: impl FnOnce(bool) -> L,
     report: impl FnOnce() -> R,
-    profile: Profile,
     hour: &Arc<UsageHistory>,
     access_log: &Arc<AccessLog>,
     volumes: &SharedStatus,
@@ -206,13 +203,9 @@ pub(super) fn serve<
             let report = report();
             spawn_task(async move {
                 let report = report.await;
-                let frames = [
-                    wire::encode(&report),
-                    wire::encode(&ImageReport(report.images)),
-                    wire::encode(&DiskReport(report.disk_usage)),
-                    wire::encode(&TimingReport(profile.name().to_owned())),
-                ];
-                for frame in frames.into_iter().map_while(Result::ok) {
+                let current = wire::encode(&report);
+                let frames = previous::encode_report(report).into_iter().chain([current]);
+                for frame in frames.map_while(Result::ok) {
                     let _ = writer.send(&frame).await;
                 }
             });

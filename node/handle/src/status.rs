@@ -2,6 +2,7 @@
 
 use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
+use shoal_model::io::problem::Problem;
 pub use shoal_model::io::status::{FailoverSuspension, StatusInfo, UnprotectedImage};
 
 /// The problems that only a host itself can see. Part of the peer wire format.
@@ -12,13 +13,25 @@ pub struct HostReport {
     /// One message for each disk that is nearly full.
     pub disks: Vec<String>,
     /// That node's persistent warnings.
-    pub warnings: Vec<String>,
-    /// Sent in a second frame.
-    #[serde(skip)]
+    pub warnings: Vec<HostWarning>,
     pub images: Vec<UnprotectedImage>,
-    /// Likewise, in a third frame.
-    #[serde(skip)]
     pub disk_usage: Vec<DiskUsage>,
+    /// The name of the host's timing profile.
+    pub timing_profile: String,
+}
+
+/// Part of the peer wire format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostWarning {
+    /// Identifies its alert, because the numbers and causes in the text change while it lasts.
+    pub topic: String,
+    pub text: String,
+}
+
+impl From<Problem> for HostWarning {
+    fn from(problem: Problem) -> Self {
+        Self { text: problem.to_string(), topic: problem.instance }
+    }
 }
 
 /// The file system of shoal's or the engine's data directory. Part of the peer wire format.
@@ -32,7 +45,7 @@ pub struct DiskUsage {
 
 impl Versioned for HostReport {
     const TAG: u8 = b'P';
-    const VERSION: u8 = 1;
+    const VERSION: u8 = 2;
     const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
 }
 
@@ -40,6 +53,6 @@ impl HostReport {
     /// Stands in for the report of a host that is up but did not send one, so that it does not pass for healthy.
     pub fn missing() -> Self {
         let text = "no response to the status request, so problems with disks, images and containers there are not listed";
-        Self { warnings: vec![text.to_owned()], ..Self::default() }
+        Self { warnings: vec![Problem::local_warning("no report", text).into()], ..Self::default() }
     }
 }

@@ -20,6 +20,10 @@ impl Problems {
         }
     }
 
+    pub fn by_component(&self) -> BTreeMap<&'static str, Vec<String>> {
+        locked(&self.0).clone()
+    }
+
     pub fn list(&self) -> Vec<String> {
         locked(&self.0).values().flatten().cloned().collect()
     }

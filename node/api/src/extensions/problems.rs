@@ -6,7 +6,7 @@ use shoal_compose::writers::{contested_volumes, describe_contested};
 use shoal_core::query::volumes::{LostWrites, VolumeCatalog};
 use shoal_model::io::answers::{ConflictInfo, ServiceInfo};
 use shoal_model::io::certificates::CertificateInfo;
-use shoal_model::io::problem::{Problem, ProblemKind, Subject, decode, texts};
+use shoal_model::io::problem::{Problem, ProblemKind, Subject};
 
 use super::{shared_paths, unprotected, volumes};
 use crate::backend::{HostReport, ReplicatedVolume, StatusInfo};
@@ -47,11 +47,11 @@ impl Diagnosis {
             backend.outages(),
             backend.host_reports(),
         );
-        let losses = Vec::from_iter(backend.lost_writes().await.iter().map(LostWrites::problem));
+        let losses = backend.lost_writes().await;
         warnings.extend(merge_warnings(&status.warnings, &services, &reports));
         mark_repeated_losses(&mut warnings, &losses);
         Self {
-            losses,
+            losses: losses.iter().map(LostWrites::problem).collect(),
             outages: merge_outages(own_outages, &replicated, &reports),
             conflicts: conflicts(&open_conflicts, &catalog),
             replication: volumes::problems(&replicated, &catalog),
@@ -111,7 +111,10 @@ fn merge_warnings(
 ) -> Vec<Problem> {
     let mut hosts: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (host, report) in reports {
-        report.warnings.iter().for_each(|text| hosts.entry(text).or_default().push(host));
+        report
+            .warnings
+            .iter()
+            .for_each(|warning| hosts.entry(&warning.text).or_default().push(host));
     }
     let mut lines = Vec::new();
     for warning in own {
@@ -140,10 +143,9 @@ fn reported_by(mut hosts: Vec<&str>, warning: &str) -> Problem {
         .with_heading(format!("on {}", hosts.join(", ")))
 }
 
-fn mark_repeated_losses(warnings: &mut [Problem], losses: &[Problem]) {
-    let losses = texts(losses);
+fn mark_repeated_losses(warnings: &mut [Problem], losses: &[LostWrites]) {
     for warning in warnings {
-        if decode::repeats_loss(&warning.to_string(), &losses) {
+        if losses.iter().any(|loss| loss.summary == warning.instance) {
             warning.kind = ProblemKind::RepeatedLoss;
         }
     }
@@ -151,17 +153,21 @@ fn mark_repeated_losses(warnings: &mut [Problem], losses: &[Problem]) {
 
 #[cfg(test)]
 mod tests {
+    use shoal_model::io::problem::texts;
+
     use super::*;
 
     #[test]
     fn hosts_with_the_same_warning_share_a_line() {
         let report = |host: &str, warnings: &[&str]| {
-            let warnings = warnings.iter().map(|text| (*text).to_owned()).collect();
+            let warnings =
+                warnings.iter().map(|text| Problem::local_warning("", *text).into()).collect();
             (host.to_owned(), HostReport { warnings, ..HostReport::default() })
         };
         let reports =
             [report("me", &["a", "b"]), report("h3", &["b", "c"]), report("h2", &["c", "d"])];
-        let lines = merge_warnings(&["a", "b"].map(decode::warning), &[], &reports);
+        let lines =
+            merge_warnings(&["a", "b"].map(|text| Problem::local_warning("", text)), &[], &reports);
         assert_eq!(texts(&lines), ["a", "on h3, me: b", "on h2, h3: c", "on h2: d"]);
         assert_eq!(lines[3].subject, Subject::Host("h2".into()));
     }

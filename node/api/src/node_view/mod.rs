@@ -38,7 +38,7 @@ use shoal_model::io::floating::AddressInfo;
 use shoal_model::io::hosts::HostsInfo;
 use shoal_model::io::notifications::{DeliveryLog, NotificationTarget, Silence};
 use shoal_model::io::operations::OperationRecord;
-use shoal_model::io::problem::{HIDDEN_BACKUP_PROBLEM, Problem, ProblemKind, decode};
+use shoal_model::io::problem::{HIDDEN_BACKUP_PROBLEM, Problem, ProblemKind};
 use shoal_model::io::status::NamespaceUsage;
 use shoal_model::spec::disruption::BudgetStatus;
 use shoal_model::spec::files::AssetKind;
@@ -425,8 +425,7 @@ impl NodeView {
         let process = self.backend.process_status();
         let profile = profile.unwrap_or(process.initial_profile);
         let wall = wall_now();
-        let mut warnings =
-            Vec::from_iter(process.warnings.iter().map(|text| decode::warning(text)));
+        let mut warnings = process.warnings;
         if self.pool().is_some() && profile.labels.contains_key(TLS_API_LABEL) {
             warnings.push(Problem::of_cluster(ProblemKind::HostWarning, NO_TLS_ON_RESTRICTED_HOST));
         }

@@ -3,7 +3,6 @@
 
 use membership::member::MemberState;
 use membership::time::Now;
-use shoal_model::io::{Effect, Notice};
 
 use crate::commands::drafter::Drafter;
 use crate::view::members::{Admission, MemberEntry};
@@ -28,8 +27,8 @@ impl Drafter<'_> {
         }
         let here = me.map(|me| me.location(has_nat));
         // After an interrupted join this node has no records, and cannot tell whether the old entry wrote a volume.
-        let mut others = self.env.view.members().iter().filter(|(id, _)| *id != self.env.me);
-        if others.all(|(_, member)| member.admission.is_none()) {
+        let (members, me) = (self.env.view.members(), self.env.me);
+        if members.iter().all(|(id, member)| id == me || member.admission.is_none()) {
             return;
         }
         let same_host = self.env.view.members().iter().filter(|(id, known)| {
@@ -53,7 +52,7 @@ impl Drafter<'_> {
             self.store.push_own(vec![record]);
             let text =
                 format!("this host was a member before, as node {id}: that entry is retired");
-            self.env.out.push(Effect::Notice(Notice::Warning { text }));
+            self.env.warn(text);
         }
     }
 }

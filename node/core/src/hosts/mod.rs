@@ -27,6 +27,7 @@ use rand::RngExt;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{Outcome, done};
 use shoal_model::io::hosts::{CapacityQuery, CapacityReport, HostLists, LABEL, ProvisionResult};
+use shoal_model::io::problem::{Problem, ProblemKind};
 use shoal_model::io::{Effect, HostChange, MeasureRequest, Measured, Notice};
 use shoal_model::reason::ProvisionReason;
 use shoal_model::settings::HostPool;
@@ -455,9 +456,8 @@ impl ProvisionerState {
                 (_, HostStage::Gone) => HostChange::Gone,
             };
             if entry.reason == ProvisionReason::NotJoined {
-                notices.push(Notice::Warning {
-                    text: format!("provisioned host {name} is deleted: {}", entry.reason),
-                });
+                let text = format!("provisioned host {name} is deleted: {}", entry.reason);
+                notices.push(Notice::Warning(Problem::of_cluster(ProblemKind::HostWarning, text)));
             }
             notices.push(Notice::Host {
                 name: name.clone(),

@@ -68,8 +68,8 @@ impl Incidents {
             Notice::Conflict { text } => {
                 (EventKind::ClusterConflict, Level::Warning, String::new(), text)
             }
-            Notice::Warning { text } => {
-                (EventKind::ClusterWarning, Level::Warning, String::new(), text)
+            Notice::Warning(problem) => {
+                (EventKind::ClusterWarning, Level::Warning, String::new(), problem.to_string())
             }
             _ => return Vec::new(),
         };

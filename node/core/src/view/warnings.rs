@@ -8,7 +8,7 @@ use membership::id::NodeId;
 use membership::member::{MemberState, Profile};
 use membership::time::Instant;
 use placement::Constraint;
-use shoal_model::io::problem::{Problem, ProblemKind, Subject, decode};
+use shoal_model::io::problem::{Problem, ProblemKind, Subject};
 use shoal_model::spec::volumes::COPIES;
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
 
@@ -26,7 +26,7 @@ impl View {
         if self.owner.is_some_and(|me| self.is_removed_member(me)) {
             let remedy =
                 "To join again as a new node, stop shoal and move its data directory aside";
-            let summary = format!("{} and runs no tasks", decode::REMOVED);
+            let summary = "this node was removed from the cluster and runs no tasks";
             return vec![Problem::of_cluster(Removed, summary).with_remedy(remedy)];
         }
         let mut warnings = Vec::from_iter(Member.of_cluster(self.replaced_members()));

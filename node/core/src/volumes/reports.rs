@@ -7,6 +7,7 @@ use membership::record::{Key, Record};
 use membership::time::Now;
 use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, done};
 use shoal_model::io::event::{Event, EventKind};
+use shoal_model::io::problem::{Problem, ProblemKind, Subject};
 use shoal_model::io::volumes::{Loss, Origin, Takeover, VolumeReport};
 use shoal_model::io::{Effect, Notice};
 use shoal_model::reason::{Reason, Remark, Wait};
@@ -349,8 +350,12 @@ impl VolumeReconciler<'_> {
                 (Loss::Unknown, false) => Remark::LostWriterOfUnknownAge { volume, writer },
             };
             let lost = terms.first().and_then(|term| LostWrites::of(&self.env.view, term));
-            let warning = lost.map_or_else(|| remark.to_string(), |lost| lost.to_string());
-            self.env.warn(warning.clone());
+            let warning = lost.as_ref().map_or_else(|| remark.to_string(), LostWrites::to_string);
+            // The instance lets the status recognise a warning that repeats a loss which it lists.
+            let problem =
+                Problem::new(ProblemKind::HostWarning, Subject::Volume(first.clone()), &warning)
+                    .with_instance(lost.map(|lost| lost.summary).unwrap_or_default());
+            self.env.out.push(Effect::Notice(Notice::Warning(problem)));
             self.volumes.lost.insert(first, ReportedLoss { epoch, task: None, remark, warning });
         } else if origin.replaced
             // The other volumes of a bundle still lack the writes.

@@ -70,7 +70,7 @@ impl SingleNode {
                 Effect::Runtime { action: RuntimeAction::Remove { task, .. }, .. } => {
                     self.engine.retain(|found| found.task != task);
                 }
-                Effect::Notice(Notice::Warning { text }) => self.warnings.push(text),
+                Effect::Notice(Notice::Warning(problem)) => self.warnings.push(problem.summary),
                 _ => {}
             }
         }

@@ -113,15 +113,15 @@ fn the_warning_of_a_failover_is_withdrawn_when_the_data_is_replaced() {
             host.advance(10_000);
         }
         host.notices.retain(|notice| {
-            matches!(notice, Notice::Warning { .. } | Notice::WarningWithdrawn { .. })
+            matches!(notice, Notice::Warning(_) | Notice::WarningWithdrawn { .. })
         });
         host.notices.clone()
     };
     let failover = restart_from(Origin { lost: Some(Loss::Unknown), ..Origin::default() });
-    let [Notice::Warning { text }] = &failover[..] else { panic!("{failover:?}") };
+    let [Notice::Warning(warning)] = &failover[..] else { panic!("{failover:?}") };
     assert_eq!(restart_from(Origin::default()), []);
     let import = restart_from(Origin { replaced: true, ..Origin::default() });
-    assert_eq!(import, [Notice::WarningWithdrawn { text: text.clone() }]);
+    assert_eq!(import, [Notice::WarningWithdrawn { text: warning.summary.clone() }]);
 }
 
 /// The relevant fields of a stored writer term.

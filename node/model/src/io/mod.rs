@@ -355,10 +355,8 @@ pub enum Notice {
         text: String,
     },
     /// A one-time event that needs an operator's attention.
-    Warning {
-        text: String,
-    },
-    /// The earlier [`Notice::Warning`] with this text no longer applies.
+    Warning(problem::Problem),
+    /// The earlier [`Notice::Warning`] with this summary no longer applies.
     WarningWithdrawn {
         text: String,
     },

@@ -36,6 +36,7 @@ use gossip::BlobCall;
 use membership::time::Millis;
 use shoal_core::query::volumes::VolumeCatalog;
 use shoal_handle::CoreHandle;
+use shoal_model::io::problem::Problem;
 use shoal_settings::Settings;
 use shoal_system::lock::locked;
 use shoal_system::task::spawn_blocking;
@@ -80,7 +81,7 @@ pub struct VolumeAdmin {
     /// Where the snapshots of pinned data are made.
     scratch: PathBuf,
     /// The latest result of [`Self::second_writer_warnings`].
-    writer_warnings: Mutex<Vec<String>>,
+    writer_warnings: Mutex<Vec<Problem>>,
     /// Held by the search that updates them.
     writer_search: Arc<tokio::sync::Mutex<()>>,
     /// Distinguishes this process's snapshots from those that a crash left behind.
@@ -148,14 +149,13 @@ impl VolumeAdmin {
     }
 
     /// Returns the warnings for `shoal status`.
-    pub fn warnings(&self) -> Vec<String> {
-        let of_guard = locked(&self.guard_warning).clone();
-        self.anchor
-            .warning()
-            .into_iter()
-            .chain(of_guard)
-            .chain(self.sized.problems.list())
-            .collect()
+    pub fn warnings(&self) -> Vec<Problem> {
+        let of_anchor =
+            self.anchor.warning().map(|text| Problem::local_warning("anchor container", text));
+        let of_guard = locked(&self.guard_warning)
+            .clone()
+            .map(|text| Problem::local_warning("Compose containers", text));
+        of_anchor.into_iter().chain(of_guard).chain(locked(&self.sized.problems).clone()).collect()
     }
 
     /// Requests a pass of the housekeeping and of the guard, because a volume has changed.

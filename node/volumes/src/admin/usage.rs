@@ -11,6 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::Method;
 use shoal_compose::data::is_system_path;
 use shoal_core::query::volumes::VolumeHost;
+use shoal_model::io::problem::Problem;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::spec::volumes::COPIES;
 use shoal_system::lock::locked;
@@ -86,14 +87,17 @@ impl VolumeAdmin {
     }
 
     /// Returns the warnings for `shoal status`. While the engine is slow, these are the result of an earlier search.
-    pub async fn second_writer_warnings(self: &Arc<Self>) -> Vec<String> {
+    pub async fn second_writer_warnings(self: &Arc<Self>) -> Vec<Problem> {
         let admin = Arc::clone(self);
         let search = async move {
             match admin.running_containers().await {
                 Ok(containers) => {
                     let writers = admin.second_writers(&containers).await.into_iter();
-                    *locked(&admin.writer_warnings) =
-                        writers.map(|writer| writer.warning).collect();
+                    *locked(&admin.writer_warnings) = writers
+                        .map(|SecondWriter { source, warning }| {
+                            Problem::local_warning(&format!("second writer of {source}"), warning)
+                        })
+                        .collect();
                 }
                 Err(error) => debug!(%error, "cannot look for second writers"),
             }

@@ -18,13 +18,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use shoal_model::io::problem::{Problem, ProblemKind};
 use shoal_model::io::volumes::{BundleVolume, VolumeAssignment, VolumeRole};
 use shoal_model::spec::volume_size::SIZE;
 use shoal_model::units::format_size;
 use shoal_system::lock::locked;
-use shoal_system::problems::Problems;
 use shoal_volume_sync::btrfs;
-use tracing::debug;
+use tracing::{debug, warn};
 
 pub(crate) use self::compaction::Scratch;
 use self::draft::Draft;
@@ -47,7 +47,7 @@ pub(crate) struct SizedVolumes {
     /// Why the last attempt to give a volume an image failed.
     failures: Mutex<BTreeMap<String, String>>,
     freezes: Mutex<BTreeMap<String, RecentFreezes>>,
-    pub(crate) problems: Problems,
+    pub(crate) problems: Mutex<Vec<Problem>>,
 }
 
 /// Returns the size that the volume's services ask for.
@@ -98,10 +98,16 @@ impl SizedVolumes {
                     let problem = usage.and_then(|usage| usage.write_problem(is_standby));
                     self.status.set_image_problem(&volume.name, problem);
                     let problem = self.check(volume, bundle).await;
-                    warnings.extend(problem.map(|text| format!("volume {}: {text}", volume.name)));
+                    warnings.extend(problem.map(|text| {
+                        Problem::of_volume(ProblemKind::HostWarning, &volume.name, text)
+                            .with_instance(format!("volume {}", volume.name))
+                    }));
                 }
             }
-            self.problems.set("sized volumes", warnings);
+            let before = std::mem::replace(&mut *locked(&self.problems), warnings.clone());
+            for warning in warnings.iter().filter(|warning| !before.contains(warning)) {
+                warn!("{warning}");
+            }
             let names = Vec::from_iter(kept.iter().flat_map(|bundle| bundle.names()));
             // During an import, this host has no role for the volume yet.
             let known = Vec::from_iter(all.values().flat_map(VolumeAssignment::names));

@@ -88,6 +88,8 @@ pub(crate) struct Cluster {
     pub(super) history: Option<EventHistory>,
     /// The user whose command is being executed.
     pub(super) author: Option<String>,
+    /// The member that announces the protocol of the previous release.
+    older: Option<NodeId>,
     /// The member that announces the architecture arm64.
     arm64: Option<NodeId>,
     cores: BTreeMap<NodeId, Node>,
@@ -102,6 +104,12 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn of_three() -> Self {
         Self::new(&[ALPHA, BETA, GAMMA], START)
+    }
+
+    pub(crate) fn with_older(member: NodeId) -> Self {
+        let mut cluster = Self { older: Some(member), ..Self::of_one() };
+        cluster.boot(&[ALPHA, BETA, GAMMA]);
+        cluster
     }
 
     pub(crate) fn with_arm64(member: NodeId) -> Self {
@@ -125,6 +133,7 @@ impl Cluster {
             notices: broadcast::Sender::new(1024),
             history: None,
             author: None,
+            older: None,
             arm64: None,
             cores: BTreeMap::new(),
             stopped: Vec::new(),
@@ -171,6 +180,9 @@ impl Cluster {
             seed: u64::try_from(me.0 >> 64).unwrap(),
             now: self.now,
         };
+        if self.older == Some(me) {
+            init.profile.protocol_version = membership::wire::MIN_PROTOCOL_VERSION;
+        }
         if self.arm64 == Some(me) {
             init.profile.arch = "aarch64".to_owned();
         }

@@ -111,6 +111,11 @@ impl Problem {
         Self::new(kind, Subject::Cluster, summary)
     }
 
+    /// A warning that only this host can see. The warnings of one `topic` share an alert.
+    pub fn local_warning(topic: &str, summary: impl Into<String>) -> Self {
+        Self::of_cluster(ProblemKind::HostWarning, summary).with_instance(topic)
+    }
+
     pub fn of_host(kind: ProblemKind, name: &str, summary: impl Into<String>) -> Self {
         Self::new(kind, Subject::Host(name.to_owned()), summary)
             .with_heading(format!("host {name}"))
