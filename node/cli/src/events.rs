@@ -7,7 +7,7 @@ use clap::Args;
 use membership::time::{Millis, Wall};
 use serde_json::json;
 use shoal_model::io::event::{Event, EventKind, Level};
-use shoal_model::io::problem::decode;
+use shoal_model::io::problem::stored;
 use shoal_model::rfc3339;
 use shoal_model::units::parse_duration;
 use shoal_wire::v1::Events;
@@ -163,7 +163,7 @@ fn print(event: &Event, format: Format) -> Outcome {
     };
     let origin = match event.author.as_deref() {
         None if event.kind == EventKind::ClusterWarning
-            && decode::refers_to_observer(&event.text) =>
+            && stored::refers_to_observer(&event.text) =>
         {
             format!(" (on {})", event.observer)
         }

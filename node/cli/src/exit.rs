@@ -11,7 +11,7 @@
 
 use std::process::ExitCode;
 
-use shoal_model::reason::decode;
+use shoal_model::reason::wording;
 
 use crate::client::ClientError;
 
@@ -86,7 +86,7 @@ impl Failure {
 
     /// Like [`Self::with_state`], for a step whose own claim that nothing was changed is not true of the whole command.
     pub(crate) fn after_change(self, state: impl AsRef<str>) -> Self {
-        Self::new(self.code, decode::without_assurance(&self.message)).with_state(state)
+        Self::new(self.code, wording::without_assurance(&self.message)).with_state(state)
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use shoal_model::io::operations::LEASE;
 pub(crate) use shoal_model::io::operations::{Ending, Operation};
-use shoal_model::reason::decode;
+use shoal_model::reason::wording;
 use shoal_system::clock::wall_now;
 use shoal_wire::v1::{NewOperation, OperationEnd, OperationRenewal, StartedOperation};
 use tokio::time::sleep;
@@ -62,7 +62,7 @@ impl Tracker {
                 })
             }
             Err(ClientError::Refused { message, .. }) => {
-                let reason = decode::without_assurance(&message);
+                let reason = wording::without_assurance(&message);
                 Err(Failure::failed(format!("{reason}. Nothing was changed")))
             }
             Err(error) => Err(error.into()),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use shoal_model::reason::decode;
+use shoal_model::reason::wording;
 use shoal_wire::v1::{ClusterIdentity, Member, WhoAmI};
 use tokio::sync::oneshot;
 
@@ -256,7 +256,7 @@ impl Search {
             Ok(Reached { roster: Some(_), .. }) => format!("{address} belongs to another cluster"),
             Ok(_) => format!("{address} is locked, is no member, or refuses this user"),
             // The advice is meant for a command that has failed.
-            Err(error) => decode::without_advice(&error.to_string()).to_owned(),
+            Err(error) => wording::without_advice(&error.to_string()).to_owned(),
         };
         (self.report)(&format!("warning: {reason}"));
     }

@@ -4,7 +4,7 @@
 
 use membership::time::{Instant, Millis};
 use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
-use shoal_model::reason::decode;
+use shoal_model::reason::stored;
 use shoal_model::slot::TemplateId;
 
 use crate::convergence::Convergence;
@@ -240,7 +240,7 @@ impl Watch {
 fn describe_failure(progress: &ServiceProgress) -> String {
     match &progress.last_failure {
         Some(TaskFailure { task, reason, .. })
-            if decode::blames_task(&progress.detail, task, reason) =>
+            if stored::blames_task(&progress.detail, task, reason) =>
         {
             format!("a new task has failed: {reason}")
         }

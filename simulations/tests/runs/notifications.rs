@@ -8,7 +8,7 @@ use shoal_model::io::floating::AddressChange;
 use shoal_model::io::notifications::{MessageFormat, NotificationChange, NotificationSettings};
 use shoal_model::io::problem::texts;
 use shoal_model::io::releases::{ReleaseChange, ReleaseKind, ReleaseOutcome, ReleaseStep};
-use shoal_model::reason::decode::REMOVAL_PREFIX;
+use shoal_model::reason::stored::REMOVAL_PREFIX;
 use shoal_model::spec::schema::STACK_LABEL;
 use simulations::checks::mutants::Mutation;
 use simulations::models::links::HostIx;

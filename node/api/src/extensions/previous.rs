@@ -2,7 +2,7 @@
 
 use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
-use shoal_model::reason::decode::is_removal;
+use shoal_model::reason::stored::is_removal;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::stack_record::{CONFIG_SUFFIX, StackRecord};

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use shoal_core::query::volumes::{ConflictCopyInfo, VolumeCatalog, VolumeHost};
 use shoal_model::io::command::{Command, ConflictCopyChange};
 use shoal_model::io::problem::{Problem, ProblemKind, Subject};
-use shoal_model::reason::decode::is_unrecorded_copy;
+use shoal_model::reason::wording::is_unrecorded_copy;
 use shoal_model::rfc3339;
 use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volumes::is_partial_copy;

@@ -13,7 +13,7 @@ use shoal_metrics::{HostLoad, Scrape, ServiceHour};
 use shoal_model::io::Notice;
 use shoal_model::io::answers::{MemberInfo, WriterTermInfo};
 use shoal_model::io::command::CommandError;
-use shoal_model::reason::decode::NOT_YET_RECORDED;
+use shoal_model::reason::wording::NOT_YET_RECORDED;
 use shoal_secrets::vault::Vault;
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;

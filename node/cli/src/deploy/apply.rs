@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt;
 use serde_json::{Value, json};
 use shoal_compose::Stack;
-use shoal_model::reason::decode::is_about_closed_route;
+use shoal_model::reason::wording::is_about_closed_route;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{is_equivalent, scale, with_replicas};

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use shoal_model::reason::decode::REMOVAL_PREFIX;
+use shoal_model::reason::stored::REMOVAL_PREFIX;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::stack_record::{Ownership, StackRecord};

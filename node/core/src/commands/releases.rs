@@ -11,7 +11,7 @@ use shoal_model::io::releases::{
     Contents, MAX_LISTED, Release, ReleaseChange, ReleaseKind, ReleaseOutcome, ReleaseSpecs,
     ReleaseStep, find_winner, prune,
 };
-use shoal_model::reason::decode::is_removal;
+use shoal_model::reason::stored::is_removal;
 use shoal_model::slot::{Phase, TaskState, short_text};
 use shoal_model::spec::{Mode, ServiceSpec, spec_id, version_id, with_replicas};
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NetworkId, ServiceId};
 use shoal_model::io::network::config::{Backend, DesiredNetworkConfig, ServiceRoute};
-use shoal_model::reason::decode::CLOSED_ROUTE;
+use shoal_model::reason::wording::CLOSED_ROUTE;
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::document::RouteTarget;
 use shoal_model::spec::routes::middleware::Middleware;

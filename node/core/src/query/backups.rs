@@ -3,7 +3,7 @@
 use membership::time::Wall;
 use shoal_model::io::backups::{SeriesInfo, SeriesProblem};
 use shoal_model::io::notifications::Urgency;
-use shoal_model::io::problem::{Detail, Problem, ProblemKind, Subject, decode};
+use shoal_model::io::problem::{Detail, Problem, ProblemKind, Subject, stored};
 use shoal_model::spec::backup::BackupPolicy;
 
 use crate::backups::series::Series;
@@ -47,7 +47,7 @@ impl Node {
         for service in self.env.view.services().iter().filter(|service| service.origin.is_none()) {
             let policy = BackupPolicy::parse(&service.submitted).map_err(|error| error.to_string());
             if let Err(reason) = policy.and_then(|policy| check_targets_exist(&policy, &targets)) {
-                let (name, (summary, error)) = (service.name(), decode::spec_error(&reason));
+                let (name, (summary, error)) = (service.name(), stored::spec_error(&reason));
                 let problem =
                     SeriesProblem { summary: summary.to_owned(), error: error.map(str::to_owned) };
                 outages.push(outage(name, format!("backup of service {name}"), problem));

@@ -5,7 +5,7 @@ use shoal_model::io::command::Command;
 use shoal_model::io::operations::{Ending, LEASE, Operation, OperationChange};
 use shoal_model::io::problem::texts;
 use shoal_model::io::releases::{ReleaseChange, ReleaseKind, ReleaseOutcome, ReleaseStep};
-use shoal_model::reason::decode::REMOVAL_PREFIX;
+use shoal_model::reason::stored::REMOVAL_PREFIX;
 use shoal_model::spec::schema::STACK_LABEL;
 
 use crate::harness::now;

@@ -180,7 +180,7 @@ impl Event {
 
     /// The text without the consequences.
     pub fn headline(&self) -> &str {
-        crate::reason::decode::headline(&self.text)
+        crate::reason::stored::headline(&self.text)
     }
 
     /// Whether another node has observed the same incident.

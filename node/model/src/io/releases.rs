@@ -10,7 +10,7 @@ use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 
 use crate::io::operations::LEASE;
-use crate::reason::decode;
+use crate::reason::stored;
 use crate::slot::TemplateId;
 use crate::spec::json::JsonText;
 
@@ -90,7 +90,7 @@ impl Release {
 
     /// Whether it changes the stack's version, rather than removing the stack or describing what was found.
     pub fn is_deploy_or_rollback(&self) -> bool {
-        self.kind != ReleaseKind::Found && !decode::is_removal(&self.origin)
+        self.kind != ReleaseKind::Found && !stored::is_removal(&self.origin)
     }
 
     pub fn is_good(&self) -> bool {

@@ -6,7 +6,6 @@
 //! Each sentence of a task also has a *kind*: a stable name for scripts, which related sentences share. The manual's page of
 //! messages lists the kinds.
 
-pub mod decode;
 pub mod encoding;
 mod ended;
 mod hosts;
@@ -14,9 +13,11 @@ pub mod previous;
 mod refusal;
 mod running;
 mod sentences;
+pub mod stored;
 #[cfg(test)]
 mod tests;
 mod waiting;
+pub mod wording;
 
 use std::fmt;
 

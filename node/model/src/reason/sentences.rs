@@ -70,8 +70,8 @@ macro_rules! sentences {
             }
         }
 
-        impl super::decode::Sentences for $name {
-            const VARIANTS: &[super::decode::Variant<Self>] = &[$(
+        impl super::stored::Sentences for $name {
+            const VARIANTS: &[super::stored::Variant<Self>] = &[$(
                 ($sentence, |_details| Some(Self::$variant $({ $($detail: _details.read(stringify!($detail))?),+ })?)),
             )+];
         }

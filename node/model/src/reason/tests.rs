@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde::{Deserialize, Serialize};
 
-use super::decode::{Details, Sentences};
+use super::stored::{Details, Sentences};
 use super::*;
 use crate::slot::{MAX_TEXT_BYTES, short_reason};
 
@@ -23,7 +23,7 @@ fn released(section: &str) -> Vec<(&'static str, &'static str)> {
 fn check_section<T: Sentences + PartialEq + Debug>(section: &str) -> Vec<T> {
     let lines = released(section);
     assert_eq!(lines.len(), T::VARIANTS.len(), "{section} needs one line for each variant");
-    let check = |((_, sentence), (template, build)): ((&str, &str), &decode::Variant<T>)| {
+    let check = |((_, sentence), (template, build)): ((&str, &str), &stored::Variant<T>)| {
         let variant = Details::find(template, sentence).and_then(|details| build(&details));
         let variant = variant.unwrap_or_else(|| panic!("{template:?} does not fit {sentence:?}"));
         assert_eq!(variant.to_string(), sentence);

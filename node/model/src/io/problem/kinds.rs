@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::decode;
+use super::stored;
 
 /// The part of the status that lists a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -266,7 +266,7 @@ impl AlertKind {
             Self::DataLoss => format!("lost writes in volume {subject}"),
             // These have no recovery, and their text begins with the event.
             Self::DeployFailed | Self::Deploy => {
-                decode::deploy_event(text.unwrap_or(subject)).to_owned()
+                stored::deploy_event(text.unwrap_or(subject)).to_owned()
             }
             Self::Address => format!("floating address {subject} without a host"),
             Self::ServiceDown => format!("service {subject} down"),

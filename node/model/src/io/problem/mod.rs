@@ -1,10 +1,10 @@
 //! What is wrong in the cluster. The status, the alerts, the events, the metrics and the dashboard are projections of [`Problem`].
 //!
-//! The code that detects a problem words it. Its [kind](ProblemKind) decides where it appears, and [`decode`] reads the problems
-//! that exist only as sentences.
+//! The code that detects a problem words it. Its [kind](ProblemKind) decides where it appears, and [`stored`] reads the problems
+//! that were stored as sentences.
 
-pub mod decode;
 mod kinds;
+pub mod stored;
 
 use std::cmp::Ordering;
 use std::fmt;

@@ -1,7 +1,7 @@
-//! Reads shoal's own sentences back into types. No other code may match on their wording, which `.ci/tidy` checks.
+//! Reads stored sentences back into types. No other code may match on their wording, which `.ci/tidy` checks.
 //!
-//! Sentences arrive from peers, from stored records, from the runtime and through the API. Decoding is lossless: a variant is
-//! accepted only if it displays as the same text, and any other text is kept as it is.
+//! Members of 0.7.0 also send reasons as sentences. Decoding is lossless: a variant is accepted only if it displays as the same
+//! text, and any other text is kept as it is.
 
 use std::fmt::Display;
 
@@ -45,21 +45,6 @@ impl<'de> Deserialize<'de> for ProvisionReason {
     }
 }
 
-/// Whether the API has refused a request because only an admin may make it.
-pub fn needs_admin(refusal: &str) -> bool {
-    refusal.contains("needs the role admin")
-}
-
-/// Removes from an error the assurance that nothing was changed, which may not be true of a whole command.
-pub fn without_assurance(error: &str) -> String {
-    error.replace(". Nothing was changed", "")
-}
-
-/// Removes the advice that follows the first sentence of an error.
-pub fn without_advice(error: &str) -> &str {
-    error.split_once(". ").map_or(error, |(first, _)| first)
-}
-
 /// Whether the status message of a paused update blames this failure of a task.
 pub fn blames_task(message: &str, task: &str, reason: &str) -> bool {
     message.ends_with(&format!("{task}: {reason}"))
@@ -70,20 +55,6 @@ pub const REMOVAL_PREFIX: &str = "shoal down on ";
 
 pub fn is_removal(origin: &str) -> bool {
     origin.starts_with(REMOVAL_PREFIX)
-}
-
-/// The reason of a standby copy that is in sync while the writer term does not record that yet. The API has released these words.
-pub const NOT_YET_RECORDED: &str = "whole, and about to be written down";
-
-pub fn is_unrecorded_copy(reason: &str) -> bool {
-    reason == NOT_YET_RECORDED
-}
-
-/// Part of the warning about a route that is closed. A deploy receives its warnings as text.
-pub const CLOSED_ROUTE: &str = "responds with 503 and forwards no requests";
-
-pub fn is_about_closed_route(warning: &str) -> bool {
-    warning.contains(CLOSED_ROUTE)
 }
 
 /// The text of a stored event, without the details that follow it.
