@@ -34,8 +34,7 @@ pub struct ServiceProgress {
     /// The sources and amounts of the images that new tasks are waiting for.
     pub downloads: Vec<String>,
     pub is_scheduled: bool,
-    /// Set until the cluster has completed its update or rollback: how long it monitors the ready replicas before that. An older
-    /// node never reports it.
+    /// Set until the cluster has completed its update or rollback: how long it monitors the ready replicas before that.
     pub update_monitor: Option<Millis>,
     /// When the latest rollback began, unless an update has followed it.
     pub rolled_back: Option<Wall>,
@@ -67,7 +66,7 @@ pub enum ProgressState {
 pub struct TaskFailure {
     pub task: String,
     pub reason: String,
-    /// The stable name of the reason. An older node leaves it empty.
+    /// The stable name of the reason.
     pub kind: String,
     /// Without a container, there is no log.
     pub has_started: bool,
