@@ -381,13 +381,8 @@ pub fn truncate_middle(text: &str, max_bytes: usize) -> String {
         return text.to_owned();
     }
     let part = max_bytes.saturating_sub(ELLIPSIS.len()) / 2;
-    let (mut head_end, mut tail_start) = (part, text.len() - part);
-    while !text.is_char_boundary(head_end) {
-        head_end -= 1;
-    }
-    while !text.is_char_boundary(tail_start) {
-        tail_start += 1;
-    }
+    let head_end = text.floor_char_boundary(part);
+    let tail_start = text.ceil_char_boundary(text.len() - part);
     format!("{}{ELLIPSIS}{}", text[..head_end].trim_end(), text[tail_start..].trim_start())
 }
 

@@ -17,6 +17,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use membership::member::Fingerprint;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use shoal_model::io::network::encryption::is_private;
+use shoal_settings::ip_of;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -28,7 +29,7 @@ const UNRESOLVED: &str = "00:00:00:00:00:00";
 /// the router's address. A router that is replaced later does not make a running process a clone.
 pub fn watch_fingerprint(address: IpAddr) -> watch::Receiver<Fingerprint> {
     let entries: Vec<InterfaceAddress> = getifaddrs().into_iter().flatten().collect();
-    let own = entries.iter().find(|entry| ip_of(entry) == Some(address));
+    let own = entries.iter().find(|entry| entry.address.and_then(ip_of) == Some(address));
     let device = own.map(|entry| entry.interface_name.clone()).unwrap_or_default();
     let mut of_device = entries.iter().filter(|entry| entry.interface_name == device);
     let mac = of_device.find_map(|entry| entry.address?.as_link_addr()?.addr()).unwrap_or_default();
@@ -54,14 +55,6 @@ async fn wait_for_router(device: String, sender: watch::Sender<Fingerprint>) {
         if let Ok(Some(router)) = spawn_blocking(move || read_router(&device)).await {
             return sender.send_modify(|fingerprint| fingerprint.router = Some(router));
         }
-    }
-}
-
-fn ip_of(entry: &InterfaceAddress) -> Option<IpAddr> {
-    let address = entry.address?;
-    match address.as_sockaddr_in() {
-        Some(v4) => Some(v4.ip().into()),
-        None => Some(address.as_sockaddr_in6()?.ip().into()),
     }
 }
 

@@ -70,7 +70,8 @@ impl HostAddresses {
     }
 }
 
-fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
+/// Returns `None` for an address of another family, such as a link's.
+pub fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
     match address.as_sockaddr_in() {
         Some(v4) => Some(v4.ip().into()),
         None => Some(address.as_sockaddr_in6()?.ip().into()),

@@ -34,6 +34,7 @@ use advertise::{AddressRule, PeerAddresses};
 pub use declarations::PartialSettings;
 pub use hosts::ProvisioningSettings;
 use interfaces::HostAddresses;
+pub use interfaces::ip_of;
 use layers::{Layers, env_name, flag_name};
 pub use layers::{SettingsFile, Source};
 pub use removed::find_replacement;

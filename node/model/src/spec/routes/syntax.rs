@@ -151,13 +151,7 @@ impl Parser<'_> {
 }
 
 fn one_or(mut rules: Vec<Rule>, several: impl FnOnce(Vec<Rule>) -> Rule) -> Rule {
-    match (rules.len(), rules.pop()) {
-        (1, Some(only)) => only,
-        (_, last) => {
-            rules.extend(last);
-            several(rules)
-        }
-    }
+    if rules.len() == 1 { rules.remove(0) } else { several(rules) }
 }
 
 fn matcher(name: &str, arguments: Vec<String>) -> Result<Rule, RuleError> {
