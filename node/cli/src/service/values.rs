@@ -2,7 +2,7 @@
 //!
 //! All results are in the API's units: nanoseconds, bytes, billionths of a core.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use shoal_model::units::{parse_nanos, parse_size, scale_decimal};
 
 pub(crate) fn duration(text: &str) -> Result<i64, String> {
@@ -71,8 +71,7 @@ pub(super) fn fields(text: &str) -> Vec<String> {
 
 /// `--mount type=bind|volume|tmpfs,source=…,target=…[,readonly][,…]`
 pub(crate) fn mount(text: &str) -> Result<Value, String> {
-    let mut out = Map::new();
-    out.insert("Type".to_owned(), json!("volume"));
+    let mut out = json!({"Type": "volume"});
     for field in fields(text) {
         let (key, value) = field.split_once('=').unwrap_or((&field, ""));
         let flag = || match value {
@@ -84,37 +83,29 @@ pub(crate) fn mount(text: &str) -> Result<Value, String> {
             return Err(format!("invalid field '{field}' must be a key=value pair"));
         }
         match key {
-            "type" if matches!(value, "bind" | "volume" | "tmpfs") => {
-                out.insert("Type".to_owned(), json!(value));
-            }
-            "source" | "src" => {
-                out.insert("Source".to_owned(), json!(value));
-            }
-            "target" | "dst" | "destination" => {
-                out.insert("Target".to_owned(), json!(value));
-            }
-            "readonly" | "ro" => {
-                out.insert("ReadOnly".to_owned(), json!(flag()?));
-            }
-            "bind-propagation" => put(&mut out, &["BindOptions", "Propagation"], json!(value)),
-            "volume-nocopy" => put(&mut out, &["VolumeOptions", "NoCopy"], json!(flag()?)),
-            "volume-subpath" => put(&mut out, &["VolumeOptions", "Subpath"], json!(value)),
+            "type" if matches!(value, "bind" | "volume" | "tmpfs") => out["Type"] = json!(value),
+            "source" | "src" => out["Source"] = json!(value),
+            "target" | "dst" | "destination" => out["Target"] = json!(value),
+            "readonly" | "ro" => out["ReadOnly"] = json!(flag()?),
+            "bind-propagation" => out["BindOptions"]["Propagation"] = json!(value),
+            "volume-nocopy" => out["VolumeOptions"]["NoCopy"] = json!(flag()?),
+            "volume-subpath" => out["VolumeOptions"]["Subpath"] = json!(value),
             "volume-label" => {
                 let (name, value) = label(value)?;
-                put(&mut out, &["VolumeOptions", "Labels", &name], json!(value));
+                out["VolumeOptions"]["Labels"][name] = json!(value);
             }
             "volume-driver" => {
-                put(&mut out, &["VolumeOptions", "DriverConfig", "Name"], json!(value))
+                out["VolumeOptions"]["DriverConfig"]["Name"] = json!(value);
             }
             "volume-opt" => {
                 let (name, value) = label(value)?;
-                put(&mut out, &["VolumeOptions", "DriverConfig", "Options", &name], json!(value));
+                out["VolumeOptions"]["DriverConfig"]["Options"][name] = json!(value);
             }
-            "tmpfs-size" => put(&mut out, &["TmpfsOptions", "SizeBytes"], json!(bytes(value)?)),
+            "tmpfs-size" => out["TmpfsOptions"]["SizeBytes"] = json!(bytes(value)?),
             "tmpfs-mode" => {
                 let mode = u32::from_str_radix(value, 8)
                     .map_err(|_| format!("invalid value for tmpfs-mode: {value}"))?;
-                put(&mut out, &["TmpfsOptions", "Mode"], json!(mode));
+                out["TmpfsOptions"]["Mode"] = json!(mode);
             }
             _ => return Err(format!("unexpected key or value '{field}' in '{text}'")),
         }
@@ -123,22 +114,10 @@ pub(crate) fn mount(text: &str) -> Result<Value, String> {
         // The docker CLI sends this whenever any volume option is set.
         options.entry("DriverConfig").or_insert_with(|| json!({}));
     }
-    if out.get("ReadOnly") == Some(&json!(false)) {
-        out.shift_remove("ReadOnly");
+    if let Some(fields) = out.as_object_mut() {
+        fields.retain(|key, value| key != "ReadOnly" || *value == true);
     }
-    if !out.contains_key("Target") {
-        return Err("target is required".to_owned());
-    }
-    Ok(Value::Object(out))
-}
-
-fn put(map: &mut Map<String, Value>, path: &[&str], value: Value) {
-    let [first, rest @ ..] = path else { return };
-    if rest.is_empty() {
-        map.insert((*first).to_owned(), value);
-    } else if let Value::Object(inner) = map.entry(*first).or_insert_with(|| json!({})) {
-        put(inner, rest, value);
-    }
+    if out["Target"].is_null() { Err("target is required".to_owned()) } else { Ok(out) }
 }
 
 /// A secret or config to mount: its name, and the target file in the API's format.
