@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use shoal_wire::v1::{ComposeContainer, HostLeftovers, Member};
 
 use crate::client::Client;
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
+use crate::previous;
 use crate::volumes::removal::{ask_hosts, read_usage};
 
 /// The report of each member of the cluster.
@@ -55,9 +55,7 @@ impl Reports {
 pub(crate) async fn warn_of_unchecked_hosts(client: &Client) -> Outcome {
     let mut members: Vec<Member> = client.get_as("/shoal/v1/members").await?;
     members.retain(|member| {
-        let is_older =
-            member.protocol_version.is_some_and(|own| own < Feature::SafeDefaults.since());
-        member.state == "down" || member.state != "left" && is_older
+        member.state == "down" || member.state != "left" && previous::runs_on(member)
     });
     if !members.is_empty() {
         note(format!(

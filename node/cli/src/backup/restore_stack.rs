@@ -24,7 +24,6 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::TryStreamExt;
-use membership::feature::Feature;
 use membership::time::Wall;
 use serde_json::json;
 use shoal_backups::state::ClusterState;
@@ -36,7 +35,7 @@ use shoal_model::spec::json::name_of;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_secrets::vault::Vault;
 use shoal_system::clock::wall_now;
-use shoal_wire::v1::{Member, PortConfirmation};
+use shoal_wire::v1::PortConfirmation;
 use zeroize::Zeroizing;
 
 use self::definition::{Definition, ServiceDefinition};
@@ -50,6 +49,7 @@ use crate::deploy::{history, release};
 use crate::exit::{Failure, Outcome};
 use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{note, print_line};
+use crate::previous;
 use crate::service::downtime::{OperationError, run_while_stopped, wait_for_jobs};
 use crate::volumes::removal::{ask_hosts, find_on_host, read_usage};
 use crate::volumes::way_back::{self, Attempt};
@@ -183,17 +183,13 @@ pub(super) async fn run(
 
 /// An older host would neither keep a twin from the hosts' ports nor hold it.
 async fn check_members_isolate(client: &Client) -> Outcome {
-    let mut members: Vec<Member> = client.get_as("/shoal/v1/members").await?;
-    members.retain(|member| {
-        let is_older = |version| version < Feature::SafeDefaults.since();
-        member.state != "left" && member.protocol_version.is_some_and(is_older)
-    });
+    let members = previous::list_members(client).await?;
     if members.is_empty() {
         return Ok(());
     }
     Err(Failure::failed(format!(
         "an older shoal cannot isolate a twin: upgrade {}, or get the data with `shoal backup fetch`. Nothing was changed",
-        Vec::from_iter(members.into_iter().map(|member| member.name)).join(", ")
+        members.join(", ")
     )))
 }
 

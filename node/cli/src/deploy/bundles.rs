@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use membership::feature::Feature;
 use shoal_compose::bundles::{Amounts, Decision, Host, Move, Separation, Situation};
 use shoal_model::units::format_size;
-use shoal_wire::v1::{HostRoom, Member, ServiceChange, StackRoom};
+use shoal_wire::v1::{HostRoom, ServiceChange, StackRoom};
 
 use super::plan::{Plan, Purpose};
 use super::volumes::Survey;
 use crate::client::{Client, ClientError, Refusal};
 use crate::exit::Outcome;
+use crate::previous;
 
 const OPT_IN: &str = "`x-shoal: {bundle: true}`";
 const OPT_OUT: &str = "`x-shoal: {bundle: false}`";
@@ -38,12 +38,7 @@ pub(super) async fn decide_and_check(client: &Client, plan: &mut Plan) -> Outcom
         let survey = Survey::take(client, &unlabelled).await?;
         situation.data_hosts = survey.data_hosts();
         situation.others = survey.others;
-        let members: Vec<Member> = client.get_as("/shoal/v1/members").await?;
-        let is_older = |version| version < Feature::SafeDefaults.since();
-        let older = members.into_iter().filter(|member| {
-            member.state != "left" && member.protocol_version.is_some_and(is_older)
-        });
-        situation.members_without_image_volumes = older.map(|member| member.name).collect();
+        situation.members_without_image_volumes = previous::list_members(client).await?;
     }
     if let Some(StackRoom { hosts }) = plan.room.take() {
         situation.hosts = Some(hosts.into_iter().map(convert).collect());

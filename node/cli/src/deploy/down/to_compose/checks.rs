@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use membership::feature::Feature;
 use shoal_compose::Directory;
 use shoal_model::stack_record::{DirectoryVolume, Returning};
 use shoal_wire::containers::{ListedContainer, Storage};
@@ -21,6 +20,7 @@ use crate::deploy::paths::RealPath;
 use crate::deploy::{history, record, refuse};
 use crate::exit::{Failure, Outcome};
 use crate::other_copies::Reports;
+use crate::previous;
 use crate::volumes::removal::read_usage;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -201,14 +201,11 @@ impl Destination<'_> {
 
 /// A host that does not respond may have writes of its own. It keeps them only if both it and this node know about moves.
 fn check_absent_hosts(hosts: &[HostVolumeUsage], members: &[Member], here: &Member) -> Vec<String> {
-    let is_older = |member: &Member| {
-        member.protocol_version.is_some_and(|version| version < Feature::SafeDefaults.since())
-    };
     let is_absent = |member: &&Member| {
         hosts.iter().any(|host| host.host == member.name && host.usage.is_none())
     };
     let describe = |absent: &Member| {
-        let older = [absent, here].into_iter().find(|member| is_older(member))?;
+        let older = [absent, here].into_iter().find(|member| previous::runs_on(member))?;
         Some(format!(
             "{} does not respond, and would delete the writes that only it has, because {} runs an older shoal. Bring it back first, or remove it with `shoal node rm`",
             absent.name, older.name
