@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, fs, io};
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hkdf;
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use membership::id::ClusterId;
@@ -161,22 +162,14 @@ impl Token {
     }
 
     fn derive(&self, label: &str) -> [u8; 32] {
-        let mut out = [0u8; 32];
-        let secret =
-            hkdf::Salt::new(hkdf::HKDF_SHA256, b"shoal cluster token 1").extract(&self.secret);
-        let info = [label.as_bytes()];
-        // Both calls fail only for outputs above 255 hash lengths; this one is one hash long.
-        if let Ok(material) = secret.expand(&info, hkdf::HKDF_SHA256) {
-            let _ = material.fill(&mut out);
-        }
-        out
+        derive_key(b"shoal cluster token 1", &self.secret, &[label.as_bytes()])
     }
 }
 
 impl PartialEq for Token {
     /// Compares in constant time.
     fn eq(&self, other: &Self) -> bool {
-        self.secret.iter().zip(&other.secret).fold(0u8, |diff, (a, b)| diff | (a ^ b)) == 0
+        verify_slices_are_equal(&self.secret, &other.secret).is_ok()
     }
 }
 
@@ -205,6 +198,17 @@ impl FromStr for Token {
         }
         decode_secret(PREFIX, text).map(|secret| Self { secret })
     }
+}
+
+/// Derives a key from `secret` with HKDF-SHA-256.
+pub fn derive_key(salt: &[u8], secret: &[u8], info: &[&[u8]]) -> [u8; 32] {
+    let mut key = [0; 32];
+    let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret);
+    // Both calls fail only for outputs above 255 hash lengths; this one is one hash long.
+    if let Ok(material) = secret.expand(info, hkdf::HKDF_SHA256) {
+        let _ = material.fill(&mut key);
+    }
+    key
 }
 
 /// Reads the file of a token or a key.

@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use aws_lc_rs::hkdf;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
-use join_token::read_limited;
+use join_token::{derive_key, read_limited};
 use membership::id::NodeId;
 use sha2::{Digest, Sha256};
 
@@ -140,14 +139,7 @@ impl NodeKey {
 
     /// Derives a 32-byte secret for `purpose` that is stable across restarts.
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
-        let mut out = [0; 32];
-        let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, b"shoal node key 1").extract(self.pkcs8());
-        let info = [purpose.as_bytes()];
-        // Both calls fail only for outputs above 255 hash lengths; this one is one hash long.
-        if let Ok(material) = secret.expand(&info, hkdf::HKDF_SHA256) {
-            let _ = material.fill(&mut out);
-        }
-        out
+        derive_key(b"shoal node key 1", self.pkcs8(), &[purpose.as_bytes()])
     }
 }
 

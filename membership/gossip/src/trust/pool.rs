@@ -14,9 +14,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use aws_lc_rs::aead::Aad;
-use aws_lc_rs::agreement::{self, EphemeralPrivateKey, X25519, agree_ephemeral};
-use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{self, ED25519};
 use membership::id::{ClusterId, NodeId};
 use membership::wire::{self, Versioned};
@@ -28,7 +25,7 @@ use tokio::time::timeout;
 
 use crate::lock::locked;
 use crate::trust::identity::{NodeKey, PUBLIC_KEY_BYTES, node_id_of};
-use crate::trust::ticket::{KEY_BYTES, Ticket, TicketError, Tickets, nonce};
+use crate::trust::ticket::{KEY_BYTES, Ticket, TicketError, Tickets, generate_key_pair};
 use crate::trust::tls::{Certificates, Purpose};
 use crate::trust::token::{SECRET_BYTES, Token};
 
@@ -87,9 +84,7 @@ impl Ticket {
         name: &str,
         port: u16,
     ) -> Result<(Token, PoolCertificate), TicketError> {
-        let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new());
-        let own = own.map_err(|_| TicketError::Randomness)?;
-        let public = own.compute_public_key().map_err(|_| TicketError::Randomness)?;
+        let (own, public) = generate_key_pair()?;
         let mut transcript = [
             &MAGIC[..],
             &self.id(),
@@ -115,14 +110,8 @@ impl Ticket {
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             .map_err(|source| TicketError::Unreachable { member: member.to_owned(), source })?;
         let refused = || TicketError::PoolRefused { member: member.to_owned() };
-        let (theirs, ciphertext) = response.split_at_mut_checked(KEY_BYTES).ok_or_else(refused)?;
-        transcript.extend_from_slice(theirs);
-        let theirs = agreement::UnparsedPublicKey::new(&X25519, &*theirs);
-        let opened = agree_ephemeral(own, theirs, (), |shared| {
-            let key = self.encryption_key(shared, &transcript).ok_or(())?;
-            key.open_in_place(nonce(), Aad::from(&transcript), ciphertext).map_err(drop)
-        });
-        match opened.ok().and_then(|opened| wire::decode(opened).ok()).ok_or_else(refused)? {
+        let opened = self.open(own, &transcript, &mut response).ok_or_else(refused)?;
+        match wire::decode(opened).map_err(|_| refused())? {
             Response(Ok((secret, certificate))) => Ok((Token::from_secret(secret), certificate)),
             Response(Err(reason)) => {
                 Err(TicketError::NotAdmitted { member: member.to_owned(), reason })
@@ -170,17 +159,8 @@ impl Tickets {
             Ok((secret, PoolCertificate { pool, cluster: token.cluster(), issuer, certificates }))
         });
 
-        let mut ciphertext = wire::encode(&Response(response)).ok()?;
-        let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
-        let public = own.compute_public_key().ok()?;
-        let transcript = [&request[..], public.as_ref()].concat();
-        agree_ephemeral(own, agreement::UnparsedPublicKey::new(&X25519, theirs), (), |shared| {
-            let key = ticket.encryption_key(shared, &transcript).ok_or(())?;
-            key.seal_in_place_append_tag(nonce(), Aad::from(&transcript), &mut ciphertext)
-                .map_err(drop)
-        })
-        .ok()?;
-        stream.write_all(&[public.as_ref(), &ciphertext].concat()).await.ok()
+        let response = ticket.seal(&request, theirs, wire::encode(&Response(response)).ok()?)?;
+        stream.write_all(&response).await.ok()
     }
 }
 

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use membership::id::NodeId;
@@ -88,11 +89,7 @@ impl RotationSecret {
         proof: &[u8],
     ) -> bool {
         let expected = self.proof(quic, node);
-        // Compare in constant time.
-        expected.is_some_and(|expected| {
-            let both = expected.as_ref().iter().zip(proof);
-            proof.len() == PROOF_BYTES && both.fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
-        })
+        expected.is_some_and(|expected| verify_slices_are_equal(expected.as_ref(), proof).is_ok())
     }
 }
 

@@ -25,9 +25,11 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use aws_lc_rs::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
+use aws_lc_rs::agreement::{
+    EphemeralPrivateKey, PublicKey, UnparsedPublicKey, X25519, agree_ephemeral,
+};
+use aws_lc_rs::hmac;
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
-use aws_lc_rs::{hkdf, hmac};
 use join_token::ticket_prefix::{POOL_PREFIX, PREFIX, ROTATED_PREFIX, prefix_of};
 use membership::id::NodeId;
 use shoal_files::since_boot;
@@ -40,7 +42,7 @@ use crate::lock::locked;
 use crate::trust::pool::{self, Enrolment};
 use crate::trust::rotation::RotationSecret;
 use crate::trust::token::{
-    SECRET_BYTES, Token, TokenError, decode_secret, encode_secret, trim_token,
+    SECRET_BYTES, Token, TokenError, decode_secret, derive_key, encode_secret, trim_token,
 };
 
 /// The magic bytes that start an exchange.
@@ -128,7 +130,7 @@ impl Ticket {
     }
 
     fn derive(&self, label: &[u8], context: &[u8]) -> [u8; KEY_BYTES] {
-        derive(&self.secret, &[label, context])
+        derive_key(SALT, &self.secret, &[label, context])
     }
 
     /// Returns a lookup id that does not reveal the secret.
@@ -149,10 +151,44 @@ impl Ticket {
     }
 
     /// Derives the key that encrypts the token from the ticket, the X25519 shared secret and the transcript.
-    pub(super) fn encryption_key(&self, shared: &[u8], transcript: &[u8]) -> Option<LessSafeKey> {
+    fn encryption_key(
+        &self,
+        own: EphemeralPrivateKey,
+        theirs: &[u8],
+        transcript: &[u8],
+    ) -> Option<LessSafeKey> {
         let ticket = self.derive(b"seal", transcript);
-        let key = derive(shared, &[&ticket]);
-        UnboundKey::new(&CHACHA20_POLY1305, &key).ok().map(LessSafeKey::new)
+        let theirs = UnparsedPublicKey::new(&X25519, theirs);
+        let key =
+            agree_ephemeral(own, theirs, (), |shared| Ok(derive_key(SALT, shared, &[&ticket])));
+        UnboundKey::new(&CHACHA20_POLY1305, &key.ok()?).ok().map(LessSafeKey::new)
+    }
+
+    /// Returns a member's response to `request`: its public key, and `secrets` encrypted for the host's key `theirs`.
+    pub(super) fn seal(
+        &self,
+        request: &[u8],
+        theirs: &[u8],
+        mut secrets: Vec<u8>,
+    ) -> Option<Vec<u8>> {
+        let (own, public) = generate_key_pair().ok()?;
+        let transcript = [request, public.as_ref()].concat();
+        let key = self.encryption_key(own, theirs, &transcript)?;
+        key.seal_in_place_append_tag(nonce(), Aad::from(&transcript), &mut secrets).ok()?;
+        Some([public.as_ref(), &secrets].concat())
+    }
+
+    /// Decrypts the secrets in a response from [`Self::seal`].
+    pub(super) fn open<'r>(
+        &self,
+        own: EphemeralPrivateKey,
+        request: &[u8],
+        response: &'r mut [u8],
+    ) -> Option<&'r mut [u8]> {
+        let (theirs, ciphertext) = response.split_at_mut_checked(KEY_BYTES)?;
+        let transcript = [request, &*theirs].concat();
+        let key = self.encryption_key(own, theirs, &transcript)?;
+        key.open_in_place(nonce(), Aad::from(&transcript), ciphertext).ok()
     }
 
     /// Exchanges the ticket at a member for the cluster token and, after a rotation, the rotation secret.
@@ -174,10 +210,7 @@ impl Ticket {
         let refused = || TicketError::Refused { member: member.to_owned() };
         let connecting = timeout(IO_TIMEOUT, TcpStream::connect(member)).await;
         let mut stream = connecting.map_err(timed_out)?.map_err(unreachable)?;
-        let random = SystemRandom::new();
-        let own = EphemeralPrivateKey::generate(&X25519, &random);
-        let own = own.map_err(|_| TicketError::Randomness)?;
-        let public = own.compute_public_key().map_err(|_| TicketError::Randomness)?;
+        let (own, public) = generate_key_pair()?;
         let mut transcript = [&MAGIC[..], &self.id(), public.as_ref()].concat();
         let proof = self.proof(&transcript);
         transcript.extend_from_slice(proof.as_ref());
@@ -186,20 +219,12 @@ impl Ticket {
         // A member rejects a ticket by closing the connection without a response.
         let read = timeout(IO_TIMEOUT, stream.read_exact(&mut response)).await;
         read.map_err(timed_out)?.map_err(|_| refused())?;
-        let (theirs, ciphertext) = response.split_at_mut(KEY_BYTES);
-        transcript.extend_from_slice(theirs);
-        let theirs = UnparsedPublicKey::new(&X25519, &*theirs);
-        let received = agree_ephemeral(own, theirs, (), |shared| {
-            let opened = self.encryption_key(shared, &transcript).ok_or(())?;
-            let opened =
-                opened.open_in_place(nonce(), Aad::from(&transcript), ciphertext).map_err(drop)?;
-            let (token, rotation) = opened.split_first_chunk::<SECRET_BYTES>().ok_or(())?;
-            // All zeros means that there is no rotation secret.
-            let is_set = rotation.iter().any(|byte| *byte != 0);
-            let rotation = if is_set { RotationSecret::from_bytes(rotation) } else { None };
-            Ok((Token::from_secret(*token), rotation))
-        });
-        received.map_err(|()| refused())
+        let secrets = self.open(own, &transcript, &mut response).ok_or_else(refused)?;
+        let (token, rotation) = secrets.split_first_chunk::<SECRET_BYTES>().ok_or_else(refused)?;
+        // All zeros means that there is no rotation secret.
+        let is_set = rotation.iter().any(|byte| *byte != 0);
+        let rotation = if is_set { RotationSecret::from_bytes(rotation) } else { None };
+        Ok((Token::from_secret(*token), rotation))
     }
 }
 
@@ -212,18 +237,15 @@ impl FromStr for Ticket {
     }
 }
 
-fn derive(secret: &[u8], info: &[&[u8]]) -> [u8; KEY_BYTES] {
-    let mut out = [0; KEY_BYTES];
-    let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(secret);
-    // Both calls fail only for outputs above 255 hash lengths; this one is one hash long.
-    if let Ok(material) = secret.expand(info, hkdf::HKDF_SHA256) {
-        let _ = material.fill(&mut out);
-    }
-    out
+pub(super) fn generate_key_pair() -> Result<(EphemeralPrivateKey, PublicKey), TicketError> {
+    let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new());
+    let own = own.map_err(|_| TicketError::Randomness)?;
+    let public = own.compute_public_key().map_err(|_| TicketError::Randomness)?;
+    Ok((own, public))
 }
 
 /// Returns a fixed nonce, which is safe because each key encrypts only one message.
-pub(super) fn nonce() -> Nonce {
+fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
@@ -331,19 +353,9 @@ impl Tickets {
             return None;
         }
         let ticket = self.redeem(id, transcript, proof)?;
-        let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
-        let public = own.compute_public_key().ok()?;
-        let transcript = [&request[..], public.as_ref()].concat();
-        let theirs = UnparsedPublicKey::new(&X25519, theirs);
-        let mut ciphertext = token.secret().to_vec();
-        ciphertext.extend(rotation.map_or([0; SECRET_BYTES], |rotation| *rotation.bytes()));
-        agree_ephemeral(own, theirs, (), |shared| {
-            let key = ticket.encryption_key(shared, &transcript).ok_or(())?;
-            key.seal_in_place_append_tag(nonce(), Aad::from(&transcript), &mut ciphertext)
-                .map_err(drop)
-        })
-        .ok()?;
-        stream.write_all(&[public.as_ref(), &ciphertext].concat()).await.ok()?;
+        let mut secrets = token.secret().to_vec();
+        secrets.extend(rotation.map_or([0; SECRET_BYTES], |rotation| *rotation.bytes()));
+        stream.write_all(&ticket.seal(&request, theirs, secrets)?).await.ok()?;
         tracing::info!(host = ?stream.peer_addr().ok().as_ref().map(SocketAddr::ip), "a ticket was used");
         Some(())
     }
