@@ -2,11 +2,9 @@
 //!
 //! Like container packets, they use separate connections with the same port and keys, distinguished by ALPN protocol
 //! name. A transfer therefore never fills the buffers used by probes and updates. The requester opens the connection
-//! and closes it after ten seconds without an open call. A member too old to know the protocol name rejects the
-//! handshake and counts as unreachable.
+//! and closes it after ten seconds without an open call.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -18,11 +16,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::calls::{self, CallError, CallReader, CallWriter};
 use crate::config::NetworkProfile;
-use crate::frame::CloseCode;
 use crate::lock::locked;
 use crate::peers::net::Net;
-use crate::peers::tunnel::connect;
-use crate::trust::tls::peer_of;
+use crate::peers::tunnel::{close_as_removed, connect, member_of};
 
 /// Requests queued for the daemon. Further ones wait at the caller.
 const INBOX_CAPACITY: usize = 64;
@@ -68,12 +64,6 @@ pub(crate) struct BlobConnections {
     inbox: Mutex<Option<mpsc::Sender<BlobCall>>>,
 }
 
-impl fmt::Debug for BlobConnections {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BlobConnections").finish_non_exhaustive()
-    }
-}
-
 impl BlobConnections {
     pub(crate) fn new(mut client: quinn::ClientConfig, profile: NetworkProfile) -> Self {
         client.transport_config(Arc::new(transport(profile)));
@@ -93,16 +83,12 @@ impl BlobConnections {
 
     /// Closes all connections to peers that match `refused`.
     pub(crate) fn close(&self, refused: impl Fn(NodeId) -> bool) {
-        let keep_open = |peer: &NodeId, connection: &Connection| {
-            let keep = !refused(*peer);
-            if !keep {
-                let reason = b"this node was removed from the cluster";
-                connection.close(CloseCode::Removed.code(), reason);
-            }
-            keep
-        };
-        locked(&self.out).retain(|peer, out| keep_open(peer, &out.connection));
-        locked(&self.incoming).retain(|peer, connection| keep_open(peer, connection));
+        for (_, out) in locked(&self.out).extract_if(.., |peer, _| refused(*peer)) {
+            close_as_removed(&out.connection);
+        }
+        for (_, connection) in locked(&self.incoming).extract_if(.., |peer, _| refused(*peer)) {
+            close_as_removed(&connection);
+        }
     }
 
     /// Makes the next request open a new connection. One to a crashed process accepts a request before it fails.
@@ -173,14 +159,7 @@ async fn close_when_idle(connection: Connection, usage: Arc<()>) {
 
 /// Serves requests on an incoming blob connection until it closes.
 pub(crate) async fn receive(net: &Arc<Net>, connection: Connection) {
-    let Some(peer) = peer_of(&connection) else {
-        connection.close(CloseCode::Refused.code(), b"no Ed25519 certificate");
-        return net.counters.refused.add(1);
-    };
-    if peer == net.me || locked(&net.peers).is_refused(peer) {
-        connection.close(CloseCode::Removed.code(), b"not a member");
-        return net.counters.refused.add(1);
-    }
+    let Some(peer) = member_of(net, &connection) else { return };
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(MAX_OPEN_CALLS));
     connection.set_send_window(u64::from(WINDOW));
     locked(&net.blob_connections.incoming).insert(peer, connection.clone());

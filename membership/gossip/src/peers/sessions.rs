@@ -1,18 +1,14 @@
 //! Sessions: two-way byte streams between two members, such as a shell in a container on another host.
 //!
 //! Each session has a QUIC connection of its own, with its own protocol name. A session can be idle for hours, or stall behind
-//! a reader that has paused, without using the flow-control window of probes, images or volumes. A member that does not know
-//! the protocol name refuses the handshake.
+//! a reader that has paused, without using the flow-control window of probes, images or volumes.
 
-use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
 use std::time::Duration;
-use std::{fmt, io};
 
 use membership::id::NodeId;
 use quinn::{Connection, RecvStream, SendStream, TransportConfig, VarInt};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{Join, join};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -32,21 +28,11 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 const MEMBERSHIP_CHECK: Duration = Duration::from_secs(1);
 
 /// One end of a session. Shutting down the writing half leaves the reading half open.
-#[derive(Debug)]
-pub struct Session {
-    send: SendStream,
-    receive: RecvStream,
-}
+pub type Session = Join<RecvStream, SendStream>;
 
 pub(crate) struct Sessions {
     client: quinn::ClientConfig,
     listener: Mutex<Option<mpsc::Sender<(NodeId, Session)>>>,
-}
-
-impl fmt::Debug for Sessions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sessions").finish_non_exhaustive()
-    }
 }
 
 impl Sessions {
@@ -77,7 +63,7 @@ pub(crate) async fn open(net: &Net, to: NodeId) -> Result<Session, CallError> {
     };
     let streams = timeout(net.profile.dial_timeout(), opening).await.ok().flatten();
     let (send, receive) = streams.ok_or(CallError::NotConnected)?;
-    Ok(Session { send, receive })
+    Ok(join(receive, send))
 }
 
 /// Hands a peer's session to the daemon. Holds the connection until the peer closes it, so that the last bytes are delivered.
@@ -90,7 +76,7 @@ pub(crate) async fn receive(net: &Net, connection: Connection) {
     let accepting = async {
         let (send, receive) = connection.accept_bi().await.ok()?;
         let listener = locked(&net.sessions.listener).clone()?;
-        listener.send((peer, Session { send, receive })).await.ok()
+        listener.send((peer, join(receive, send))).await.ok()
     };
     if timeout(ACCEPT_TIMEOUT, accepting).await.ok().flatten().is_none() {
         return connection.close(CloseCode::Refused.code(), b"the session was not accepted");
@@ -102,32 +88,4 @@ pub(crate) async fn receive(net: &Net, connection: Connection) {
         }
     }
     connection.close(CloseCode::Removed.code(), b"not a member");
-}
-
-impl AsyncRead for Session {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        AsyncRead::poll_read(Pin::new(&mut self.receive), context, buffer)
-    }
-}
-
-impl AsyncWrite for Session {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        AsyncWrite::poll_write(Pin::new(&mut self.send), context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        AsyncWrite::poll_flush(Pin::new(&mut self.send), context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        AsyncWrite::poll_shutdown(Pin::new(&mut self.send), context)
-    }
 }

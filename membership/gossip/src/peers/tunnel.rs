@@ -140,24 +140,19 @@ impl Tunnels {
 
     /// Closes all connections to peers that match `refused`.
     pub(crate) fn close(&self, refused: impl Fn(NodeId) -> bool) {
-        let close = |connection: &Connection| {
-            connection.close(CloseCode::Removed.code(), b"this node was removed from the cluster");
-        };
-        locked(&self.incoming).retain(|peer, connection| {
-            let keep = !refused(*peer);
-            if !keep {
-                close(connection);
+        for (_, connection) in locked(&self.incoming).extract_if(.., |peer, _| refused(*peer)) {
+            close_as_removed(&connection);
+        }
+        for (_, link) in locked(&self.out).extract_if(.., |peer, _| refused(*peer)) {
+            if let LinkState::Open(connection) = link {
+                close_as_removed(&connection);
             }
-            keep
-        });
-        locked(&self.out).retain(|peer, link| {
-            let keep = !refused(*peer);
-            if let (false, LinkState::Open(connection)) = (keep, &*link) {
-                close(connection);
-            }
-            keep
-        });
+        }
     }
+}
+
+pub(crate) fn close_as_removed(connection: &Connection) {
+    connection.close(CloseCode::Removed.code(), b"this node was removed from the cluster");
 }
 
 /// Enlarges the socket's receive buffer. Without `CAP_NET_ADMIN`, `net.core.rmem_max` limits the size.
@@ -315,9 +310,7 @@ impl Tunnel {
             None => net.tunnels.dropped.add(queued.len() as u64),
         }
     }
-}
 
-impl Tunnel {
     /// Closes a connection once it has carried no packets for the tunnel idle timeout, or the peer's path has changed.
     /// The next packet opens a new one. QUIC's idle timeout never fires because the accepting side sends keep-alives.
     async fn close_unused(&self, to: NodeId, connection: Connection) {
@@ -392,16 +385,20 @@ async fn connect_at(
     Some(connection)
 }
 
+/// Returns the member that has opened a dedicated connection. Closes the connection of any other peer.
+pub(crate) fn member_of(net: &Net, connection: &Connection) -> Option<NodeId> {
+    match peer_of(connection) {
+        Some(peer) if peer != net.me && !locked(&net.peers).is_refused(peer) => return Some(peer),
+        Some(_) => connection.close(CloseCode::Removed.code(), b"not a member"),
+        None => connection.close(CloseCode::Refused.code(), b"no Ed25519 certificate"),
+    }
+    net.counters.refused.add(1);
+    None
+}
+
 /// Receives packets on an incoming tunnel connection until it closes.
 pub(crate) async fn receive(net: &Arc<Net>, connection: Connection) {
-    let Some(peer) = peer_of(&connection) else {
-        connection.close(CloseCode::Refused.code(), b"no Ed25519 certificate");
-        return net.counters.refused.add(1);
-    };
-    if peer == net.me || locked(&net.peers).is_refused(peer) {
-        connection.close(CloseCode::Removed.code(), b"not a member");
-        return net.counters.refused.add(1);
-    }
+    let Some(peer) = member_of(net, &connection) else { return };
     let before = locked(&net.tunnels.incoming).insert(peer, connection.clone());
     if let Some(before) = before {
         before.close(CloseCode::Replaced.code(), b"replaced");
