@@ -13,7 +13,6 @@ use std::{fmt, fs, io};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hkdf;
-use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use membership::id::ClusterId;
 use sha2::{Digest, Sha256};
 
@@ -80,7 +79,7 @@ impl Token {
     /// [`TokenFileError::Randomness`].
     pub fn generate() -> Result<Self, TokenFileError> {
         let mut secret = [0u8; SECRET_BYTES];
-        SystemRandom::new().fill(&mut secret).map_err(|_| TokenFileError::Randomness)?;
+        aws_lc_rs::rand::fill(&mut secret).map_err(|_| TokenFileError::Randomness)?;
         Ok(Self { secret })
     }
 

@@ -6,7 +6,6 @@
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
-use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use shoal_secrets::secret_key::SecretKey;
 
 use crate::Error;
@@ -23,8 +22,7 @@ const COMPRESSION_LEVEL: i32 = 1;
 
 pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
-    SystemRandom::new()
-        .fill(&mut bytes)
+    aws_lc_rs::rand::fill(&mut bytes)
         .map_err(|_| Error::internal("the system's source of randomness failed"))?;
     Ok(bytes)
 }

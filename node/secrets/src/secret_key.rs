@@ -3,7 +3,6 @@
 use std::fmt;
 use std::path::Path;
 
-use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use sha2::{Digest, Sha256};
@@ -66,6 +65,6 @@ impl fmt::Debug for SecretKey {
 
 pub(crate) fn random_secret() -> Result<Zeroizing<[u8; 32]>, VaultError> {
     let mut bytes = Zeroizing::new([0; 32]);
-    SystemRandom::new().fill(&mut *bytes).map_err(|_| VaultError::Randomness)?;
+    aws_lc_rs::rand::fill(&mut *bytes).map_err(|_| VaultError::Randomness)?;
     Ok(bytes)
 }

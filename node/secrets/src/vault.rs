@@ -7,7 +7,6 @@
 use std::fmt;
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use shoal_model::spec::document::{Content, StoredContent};
 use shoal_model::spec::files::RedactedBytes;
 use zeroize::Zeroizing;
@@ -77,7 +76,7 @@ impl Vault {
     /// [`VaultError::Randomness`].
     pub fn encrypt(&self, name: &str, plain: &[u8]) -> Result<RedactedBytes, VaultError> {
         let mut nonce = [0u8; NONCE_LEN];
-        SystemRandom::new().fill(&mut nonce).map_err(|_| VaultError::Randomness)?;
+        aws_lc_rs::rand::fill(&mut nonce).map_err(|_| VaultError::Randomness)?;
         self.encrypt_with(name, plain, nonce)
     }
 

@@ -14,7 +14,6 @@ use std::fmt;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hmac;
-use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use membership::id::NodeId;
 
 use crate::trust::token::{SECRET_BYTES, TokenFileError};
@@ -40,7 +39,7 @@ impl RotationSecret {
     /// [`TokenFileError::Randomness`].
     pub fn generate() -> Result<Self, TokenFileError> {
         let mut secret = [0; SECRET_BYTES];
-        SystemRandom::new().fill(&mut secret).map_err(|_| TokenFileError::Randomness)?;
+        aws_lc_rs::rand::fill(&mut secret).map_err(|_| TokenFileError::Randomness)?;
         Ok(Self(secret))
     }
 

@@ -8,13 +8,12 @@
 //! with a user name is rejected before it has a route. The client's text is shortened, and escaped to printable ASCII.
 
 use std::collections::BTreeSet;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
-use hyper::body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt;
+use hyper::body::Frame;
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
@@ -24,7 +23,7 @@ use shoal_metrics::AccessLog;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use tokio::sync::watch;
 
-use super::body::{BodyError, ResponseBody};
+use super::body::ResponseBody;
 use super::origin::Origin;
 
 /// The status that nginx and Traefik log if the client has left before the response began.
@@ -48,6 +47,10 @@ pub(super) struct LogEntry {
 }
 
 impl LogEntry {
+    fn count(&mut self, frame: &Frame<Bytes>) {
+        self.bytes += frame.data_ref().map_or(0, Bytes::len);
+    }
+
     /// `head` must be the client's, before any rewriting.
     pub(super) fn begin(
         log: &Arc<AccessLog>,
@@ -91,36 +94,9 @@ pub(super) fn log_response(
 ) -> Response<ResponseBody> {
     let Some(mut entry) = entry else { return response };
     entry.status = response.status().as_u16();
-    response.map(|body| ResponseBody::new(LoggedBody { body, entry }))
-}
-
-struct LoggedBody {
-    body: ResponseBody,
-    entry: Box<LogEntry>,
-}
-
-impl Body for LoggedBody {
-    type Data = Bytes;
-    type Error = BodyError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let next = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if let Some(Ok(frame)) = &next {
-            self.entry.bytes += frame.data_ref().map_or(0, Bytes::len);
-        }
-        Poll::Ready(next)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    // The closure owns the entry, which is dropped with the body.
+    let count = move |frame: &Frame<Bytes>| entry.count(frame);
+    response.map(|body| body.inspect_frame(count).boxed())
 }
 
 /// Deletes the lines of a service when it no longer has a route with a log.

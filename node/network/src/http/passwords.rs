@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use aws_lc_rs::hmac;
 use base64::engine::general_purpose::STANDARD;
@@ -103,15 +104,9 @@ fn matches_hash(hash: &str, password: &[u8]) -> bool {
         (apr1(password, salt.as_bytes()), expected)
     } else {
         let Some((computed, expected)) = bcrypt(hash, password) else { return false };
-        return constant_time_eq(&computed, &expected);
+        return verify_slices_are_equal(&computed, &expected).is_ok();
     };
-    constant_time_eq(&computed, expected.as_bytes())
-}
-
-/// Compares in constant time.
-fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
-    let differ = one.iter().zip(other).fold(0, |differ, (one, other)| differ | (one ^ other));
-    one.len() == other.len() && differ == 0
+    verify_slices_are_equal(&computed, expected.as_bytes()).is_ok()
 }
 
 /// Returns the computed and the expected bcrypt digest, or `None` if `hash` is not a bcrypt hash.
