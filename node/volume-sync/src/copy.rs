@@ -347,12 +347,4 @@ impl Copy {
         }
         Ok(StoredMark::read(meta_dir)?.map(|stored| stored.mark))
     }
-
-    /// Whether the directory is a copy that was written and then marked on this host, rather than received.
-    ///
-    /// # Errors
-    /// When the mark cannot be read.
-    pub fn was_marked_here(meta_dir: &Path) -> Result<bool, Error> {
-        Ok(StoredMark::read(meta_dir)?.is_some_and(StoredMark::is_own))
-    }
 }

@@ -144,11 +144,12 @@ mod tests {
         let dir = in_memory();
         prepare(dir.path());
         let meta_dir = dir.path().join("beside");
-        assert!(!Copy::was_marked_here(&meta_dir).unwrap());
+        let is_own = || crate::mark::StoredMark::read(&meta_dir).unwrap().unwrap().is_own();
+        assert!(!is_own());
         let mut copy = Copy::open(&dir.path().join("copy"), &meta_dir).unwrap();
         copy.begin_writing(NEW.epoch).unwrap();
         copy.mark(NEW).unwrap();
-        assert!(Copy::was_marked_here(&meta_dir).unwrap());
+        assert!(is_own());
     }
 
     /// Returns a directory on tmpfs if possible: it is faster, and a process crash has the same effect on any file

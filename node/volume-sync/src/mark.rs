@@ -1,49 +1,14 @@
 //! The mark: a directory's replication state (a consistent copy, being filled, or being written), stored in its
 //! metadata directory.
 
+use std::io;
 use std::path::Path;
-use std::{fmt, io};
 
 use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
+pub use shoal_model::io::volumes::{Position, VolumeMark as Mark};
 
 use crate::Error;
-
-/// A point in a volume's history: `epoch` identifies the writer, and `round` increases within it.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct Position {
-    pub epoch: u64,
-    pub round: u64,
-}
-
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "round {} of epoch {}", self.round, self.epoch)
-    }
-}
-
-/// A directory's replication state, as returned by [`crate::Copy::mark_of`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mark {
-    /// A consistent copy at this position.
-    Copy(Position),
-    /// Being filled, and not consistent.
-    Filling,
-    /// Written by a task since this epoch began.
-    Written { epoch: u64 },
-}
-
-impl Mark {
-    /// Returns the epoch in which the data was last written, or `None` while the directory is being filled.
-    pub fn epoch(self) -> Option<u64> {
-        match self {
-            Self::Copy(Position { epoch, .. }) | Self::Written { epoch } => Some(epoch),
-            Self::Filling => None,
-        }
-    }
-}
 
 /// The contents of the mark file: the mark, and the checksum of the last applied stream, so that only its successor is
 /// accepted.

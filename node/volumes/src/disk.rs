@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use membership::time::Wall;
 use serde_json::json;
-use shoal_model::io::volumes::{Labels, Position, VolumeMark, VolumeRole};
+use shoal_model::io::volumes::{Labels, Position, VolumeRole};
 use shoal_model::rfc3339;
 use shoal_model::spec::volume_size::SIZE;
 use shoal_model::spec::volumes::{PARTIAL_COPY_INFIX, is_partial_copy, refuse_partial_copy};
@@ -105,24 +105,6 @@ pub(crate) fn describe_skipped(data: &Path) -> Result<Option<String>, shoal_volu
         "{:.200} is a btrfs subvolume or a mount point, or its path is too long, so no copy or backup has it: replace it with an ordinary directory, or remove it",
         path.to_string_lossy()
     )))
-}
-
-pub(super) fn stored(Position { epoch, round }: Position) -> shoal_volume_sync::Position {
-    shoal_volume_sync::Position { epoch, round }
-}
-
-fn position_of(
-    shoal_volume_sync::Position { epoch, round }: shoal_volume_sync::Position,
-) -> Position {
-    Position { epoch, round }
-}
-
-fn mark_of(mark: shoal_volume_sync::Mark) -> VolumeMark {
-    match mark {
-        shoal_volume_sync::Mark::Copy(position) => VolumeMark::Copy(position_of(position)),
-        shoal_volume_sync::Mark::Filling => VolumeMark::Filling,
-        shoal_volume_sync::Mark::Written { epoch } => VolumeMark::Written { epoch },
-    }
 }
 
 fn dirs_of(paths: VolumeDirs) -> Dirs {
@@ -268,11 +250,11 @@ impl LocalVolumes {
             external: false,
             has_image,
             has_files: !found.empty,
-            mark: found.mark.map(mark_of),
+            mark: found.mark,
             own: found.own,
             fingerprint: found.fingerprint,
             seal: found.seal,
-            former: found.former.map(position_of),
+            former: found.former,
             in_use,
             is_damaged: found.is_damaged,
             has_skipped: found.has_skipped,
@@ -307,8 +289,7 @@ impl LocalVolumes {
         fingerprints: Vec<u64>,
     ) -> Result<(), JobFailure> {
         let bundle = self.bundle_dirs(volumes, None).await?;
-        let seal =
-            move |bundle: &[Dirs]| Target::open(bundle)?.seal(stored(position), &fingerprints);
+        let seal = move |bundle: &[Dirs]| Target::open(bundle)?.seal(position, &fingerprints);
         self.mark(volumes, bundle, seal).await
     }
 

@@ -27,7 +27,7 @@ use tracing::debug;
 
 use self::mixed::MixedSender;
 use self::scan::ScanSender;
-use super::disk::{disk_failure, has_files, stored};
+use super::disk::{disk_failure, has_files};
 use super::disk_space::{self, SpaceCheckedReader};
 use super::snapshots::{SnapshotSender, SpaceWatch};
 use super::verification::{Verifier, open_caches, verified_at};
@@ -238,8 +238,8 @@ impl JobContext {
             match position {
                 Some(position) => {
                     let applied = match &log_dir {
-                        Some(dir) => target.log_round(dir, &limit, &mut from, stored(position)),
-                        None => target.round_within_each(&limit, &mut from, stored(position)),
+                        Some(dir) => target.log_round(dir, &limit, &mut from, position),
+                        None => target.round_within_each(&limit, &mut from, position),
                     };
                     status.record_applied(&names, target, &applied);
                     applied?;

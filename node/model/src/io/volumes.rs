@@ -4,6 +4,7 @@
 //! what the core has to record.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use membership::id::{NodeId, TaskId};
 use membership::time::{Instant, Millis};
@@ -20,8 +21,14 @@ pub struct Position {
     pub round: u64,
 }
 
-/// The state marker that is stored next to a volume's data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "round {} of epoch {}", self.round, self.epoch)
+    }
+}
+
+/// The state marker that is stored next to a volume's data. A variant is stored as its position, so the enum is append-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeMark {
     /// A consistent copy at this position.
     Copy(Position),

@@ -166,7 +166,7 @@ async fn rejoin(
     before_commit();
     let mut keeper = engine.local.conflict_keeper(&db(), cancelled).await.unwrap();
     keeper.min_partial_bytes = 0;
-    let position = stored(Position { epoch: 6, round: 1 });
+    let position = Position { epoch: 6, round: 1 };
     blocking(move || {
         keeper.keep_and_apply(&mut target, &mut round.as_slice(), position).map_err(failure)
     })

@@ -5,7 +5,6 @@ use shoal_replication::JobFailure;
 
 use super::Stream;
 use crate::JobContext;
-use crate::disk::stored;
 
 impl JobContext {
     pub(crate) async fn keep_and_apply(
@@ -16,7 +15,7 @@ impl JobContext {
     ) -> Result<(), JobFailure> {
         let keeper = self.local.conflict_keeper(volumes, stream.closed.clone()).await?;
         self.receive_data(volumes, stream, move |target, mut from, _| {
-            keeper.keep_and_apply(target, &mut from, stored(position))
+            keeper.keep_and_apply(target, &mut from, position)
         })
         .await
     }
