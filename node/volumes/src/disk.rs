@@ -21,7 +21,7 @@ use shoal_volume_sync::{ConflictCopyDir, Dirs, DivergentRound, Extent, Target, d
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
 
-use super::engine::{Engine, VolumeDirs};
+use super::engine::{Engine, require_visible};
 use super::sized::{self, Image, SizedVolumes, reserve};
 use super::{Anchor, AssignmentWatch, SharedStatus, blocking, disk_space, failure};
 
@@ -107,10 +107,6 @@ pub(crate) fn describe_skipped(data: &Path) -> Result<Option<String>, shoal_volu
     )))
 }
 
-fn dirs_of(paths: VolumeDirs) -> Dirs {
-    Dirs { data: paths.data, meta_dir: paths.metadata }
-}
-
 pub(super) fn has_files(dirs: &Dirs) -> Result<bool, JobFailure> {
     Ok(std::fs::read_dir(&dirs.data).map_err(failure)?.next().is_some())
 }
@@ -154,7 +150,7 @@ impl LocalVolumes {
                 return Err(failure(format!("there is no volume {volume} on this host")));
             }
         };
-        Ok(dirs_of(paths.require_visible()?))
+        Ok(require_visible(paths)?)
     }
 
     pub(super) async fn bundle_dirs(
@@ -228,7 +224,7 @@ impl LocalVolumes {
         if is_deleted(&paths.data) {
             return Ok(VolumeState::default());
         }
-        let dirs = [dirs_of(paths.require_visible()?)];
+        let dirs = [require_visible(paths)?];
         let in_use = !self.engine.writer_pids(volume).await?.is_empty();
         let untracked = shoal_volume_sync::track_changes(&dirs[0].data);
         // A standby's reason would make its copy count as unhealthy, so there the log has to do.
@@ -342,7 +338,7 @@ impl LocalVolumes {
         let volume_dirs = self.dirs(volume, None).await?;
         let (conflict, conflict_dirs) =
             create_conflict_volume(&self.engine, volume, Extent::Whole).await?;
-        let conflict_dir = ConflictCopyDir::at(&conflict_dirs.data, &conflict_dirs.metadata);
+        let conflict_dir = ConflictCopyDir::at(&conflict_dirs.data, &conflict_dirs.meta_dir);
         // A conversion must not come between this check and the move.
         let mut target = self.disks.lock(bundle).await;
         *target = None;
@@ -454,7 +450,7 @@ impl LocalVolumes {
         let all = crate::stored::list_conflict_volumes(&self.engine).await?;
         blocking(move || {
             let listed = all.into_iter().filter(|(_, volume)| {
-                ConflictCopyDir::at(&volume.data, &volume.metadata).is_listed()
+                ConflictCopyDir::at(&volume.data, &volume.meta_dir).is_listed()
             });
             let pair = |(name, _): (String, _)| {
                 let infix =
@@ -478,7 +474,7 @@ async fn create_conflict_volume(
     engine: &Engine,
     volume: &str,
     extent: Extent,
-) -> Result<(String, VolumeDirs), String> {
+) -> Result<(String, Dirs), String> {
     let (infix, mut labels) = match extent {
         Extent::Whole => (CONFLICT_INFIX, json!({ CONFLICT_LABEL: "" })),
         Extent::Partial => (PARTIAL_COPY_INFIX, json!({ CONFLICT_LABEL: "partial" })),

@@ -11,31 +11,23 @@ use shoal_engine::DockerClient;
 use shoal_engine::http::filters;
 use shoal_model::io::runtime::label;
 pub use shoal_model::spec::volumes::check_name;
+use shoal_volume_sync::Dirs;
 use tracing::debug;
 
 use crate::sized::Image;
 
-/// A volume's data directory, and a sibling metadata directory that is deleted with the volume.
-#[derive(Clone, Debug)]
-pub(crate) struct VolumeDirs {
-    pub(crate) data: PathBuf,
-    pub(crate) metadata: PathBuf,
-}
-
-impl VolumeDirs {
-    /// # Errors
-    /// Fails if shoal cannot see the data directory. Copied data would then stay in shoal's own container, and a task
-    /// would find an empty volume.
-    pub(crate) fn require_visible(self) -> Result<Self, String> {
-        if self.data.is_dir() {
-            return Ok(self);
-        }
-        let volume_root = self.data.ancestors().nth(2).unwrap_or(&self.data).display();
-        Err(format!(
-            "the engine stores the volume in {}, but shoal cannot see that directory. If shoal runs in a container, start it with -v {volume_root}:{volume_root}",
-            self.data.display()
-        ))
+/// # Errors
+/// Fails if shoal cannot see the data directory. Copied data would then stay in shoal's own container, and a task
+/// would find an empty volume.
+pub(crate) fn require_visible(dirs: Dirs) -> Result<Dirs, String> {
+    if dirs.data.is_dir() {
+        return Ok(dirs);
     }
+    let volume_root = dirs.data.ancestors().nth(2).unwrap_or(&dirs.data).display();
+    Err(format!(
+        "the engine stores the volume in {}, but shoal cannot see that directory. If shoal runs in a container, start it with -v {volume_root}:{volume_root}",
+        dirs.data.display()
+    ))
 }
 
 /// A volume as the engine lists it.
@@ -69,11 +61,11 @@ impl Volume {
         self.sibling("shoal")
     }
 
-    fn volume_dirs(&self) -> Result<VolumeDirs, String> {
+    fn volume_dirs(&self) -> Result<Dirs, String> {
         if !self.mountpoint.is_absolute() || self.mountpoint.parent().is_none() {
             return Err("the engine reports no mountpoint for the volume".to_owned());
         }
-        Ok(VolumeDirs { data: self.mountpoint.clone(), metadata: self.metadata() })
+        Ok(self.dirs())
     }
 
     /// Whether the engine mounts the data from elsewhere. Any access to such a directory may hang.
@@ -90,8 +82,8 @@ impl Volume {
         Image::of(&self.mountpoint)
     }
 
-    pub(crate) fn dirs(&self) -> shoal_volume_sync::Dirs {
-        shoal_volume_sync::Dirs { data: self.mountpoint.clone(), meta_dir: self.metadata() }
+    pub(crate) fn dirs(&self) -> Dirs {
+        Dirs { data: self.mountpoint.clone(), meta_dir: self.metadata() }
     }
 
     /// Whether the data directory was deleted without the engine's knowledge. False if shoal cannot see the engine's
@@ -241,19 +233,19 @@ impl Engine {
     }
 
     /// `None` if the engine has no such volume.
-    pub(crate) async fn find(&self, volume: &str) -> Result<Option<VolumeDirs>, String> {
+    pub(crate) async fn find(&self, volume: &str) -> Result<Option<Dirs>, String> {
         self.volume(volume).await?.map(|found| found.volume_dirs()).transpose()
     }
 
     /// Like [`Engine::find`], but returns `Some(None)` for a volume whose data is not in its own directory. The engine
     /// mounts a volume with a device or another driver only while a container uses it.
-    pub(crate) async fn inspect(&self, volume: &str) -> Result<Option<Option<VolumeDirs>>, String> {
+    pub(crate) async fn inspect(&self, volume: &str) -> Result<Option<Option<Dirs>>, String> {
         let Some(found) = self.volume(volume).await? else { return Ok(None) };
         (!found.is_external()).then(|| found.volume_dirs()).transpose().map(Some)
     }
 
     /// Returns the names and directories of the volumes with this label.
-    pub(crate) async fn labelled(&self, label: &str) -> Result<Vec<(String, VolumeDirs)>, String> {
+    pub(crate) async fn labelled(&self, label: &str) -> Result<Vec<(String, Dirs)>, String> {
         let volumes = self.volumes("label", label).await?.into_iter();
         Ok(volumes
             .filter_map(|volume| volume.volume_dirs().ok().map(|dirs| (volume.name, dirs)))
@@ -261,7 +253,7 @@ impl Engine {
     }
 
     /// Creates a volume, or returns it if it exists.
-    pub(crate) async fn create(&self, volume: &str, labels: Value) -> Result<VolumeDirs, String> {
+    pub(crate) async fn create(&self, volume: &str, labels: Value) -> Result<Dirs, String> {
         self.create_volume(volume, labels).await?.volume_dirs()
     }
 

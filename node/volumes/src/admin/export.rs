@@ -30,7 +30,7 @@ use super::messages::{AdminFailure, FailureKind, Status};
 use super::transfers::Event;
 use super::{VolumeAdmin, blocking};
 use crate::disk::describe_skipped;
-use crate::engine::{Volume, VolumeDirs};
+use crate::engine::{Volume, require_visible};
 use crate::freezer::RESTARTING;
 use crate::writers::{lister, probe_of};
 use crate::{disk_space, wait_on};
@@ -130,8 +130,7 @@ impl VolumeAdmin {
                 "the data of volume {name} is on a share, a device or a plugin's storage: back it up there"
             )));
         }
-        VolumeDirs { data: volume.mountpoint.clone(), metadata: volume.metadata() }
-            .require_visible()?;
+        require_visible(volume.dirs())?;
         let in_use = !self.engine.writers(name).await?.is_empty();
         if is_writer == Some(true) && !in_use {
             let terms = self.core.read(Node::replicated_volumes).await.unwrap_or_default();

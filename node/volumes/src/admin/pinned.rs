@@ -118,7 +118,7 @@ impl VolumeAdmin {
             return Ok(source.into());
         }
         match self.engine.inspect(source).await? {
-            Some(Some(dirs)) => Ok(dirs.require_visible()?.data),
+            Some(Some(dirs)) => Ok(crate::engine::require_visible(dirs)?.data),
             Some(None) => Err(format!(
                 "the data of volume {source} is on a share, a device or a plugin's storage"
             )),

@@ -27,7 +27,7 @@ use super::messages::{AdminFailure, FailureKind};
 use super::transfers::Incoming;
 use super::{VolumeAdmin, blocking};
 use crate::disk::IMPORTED_FILE;
-use crate::engine::{Volume, VolumeDirs, check_name};
+use crate::engine::{Volume, check_name, require_visible};
 use crate::{disk_space, pipe};
 
 /// Internal label: On a staging volume of `shoal volume import`: the node's id.
@@ -153,7 +153,7 @@ impl VolumeAdmin {
 
     async fn read_mark(&self, volume: &str) -> Result<Option<Mark>, AdminFailure> {
         let Some(dirs) = self.engine.find(volume).await? else { return Ok(None) };
-        Ok(blocking(move || Copy::mark_of(&dirs.metadata).map_err(|e| e.to_string())).await?)
+        Ok(blocking(move || Copy::mark_of(&dirs.meta_dir).map_err(|e| e.to_string())).await?)
     }
 
     /// Fails if a container on this host can write to the volume. Tasks that are already stopping are waited for.
@@ -246,8 +246,7 @@ impl VolumeAdmin {
         staging: &Volume,
         mut archive: Incoming,
     ) -> Result<(), AdminFailure> {
-        let dirs = VolumeDirs { data: staging.mountpoint.clone(), metadata: staging.metadata() };
-        let data = dirs.require_visible()?.data;
+        let data = require_visible(staging.dirs())?.data;
         let name = volume.to_owned();
         if let Some(size) = self.core.read(move |node| node.volume_size(&name)).await.flatten() {
             self.sized.create_image(&staging.name, &staging.image(), size).await;

@@ -103,7 +103,7 @@ impl ConflictKeeper {
             let create = async move { create_conflict_volume(&engine, &volume, extent).await };
             let (name, conflict) = wait_on(&self.runtime, create).map_err(failed)?;
             conflicts.push(name);
-            ConflictCopyDir::at(&conflict.data, &conflict.metadata).take_draft(&dirs.meta_dir)?;
+            ConflictCopyDir::at(&conflict.data, &conflict.meta_dir).take_draft(&dirs.meta_dir)?;
         }
         Ok(())
     }

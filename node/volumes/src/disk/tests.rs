@@ -52,7 +52,7 @@ async fn a_conflict_copy_is_listed_once_under_either_label() {
     for (name, label) in [("db.kept-1", "shoal.kept"), ("db.kept-2", CONFLICT_LABEL)] {
         let copy = engine.local.engine.create(name, json!({ label: "" })).await.unwrap();
         fs::write(copy.data.join("file"), label).unwrap();
-        ConflictCopyDir::at(&copy.data, &copy.metadata).list().unwrap();
+        ConflictCopyDir::at(&copy.data, &copy.meta_dir).list().unwrap();
     }
     assert_eq!(engine.local.find_conflicts().await.unwrap().len(), 3);
 }
@@ -62,7 +62,7 @@ async fn a_conflict_copy_is_made_again_after_an_interruption_before_the_move() {
     let engine = engine_with("data").await;
     let labels = json!({ CONFLICT_LABEL: "" });
     let empty = engine.local.engine.create("db.kept-1", labels).await.unwrap();
-    ConflictCopyDir::at(&empty.data, &empty.metadata).list().unwrap();
+    ConflictCopyDir::at(&empty.data, &empty.meta_dir).list().unwrap();
     engine.local.unmark(&db(), "db").await.unwrap();
     assert_eq!((engine.read("db").as_deref(), mark(&engine)), (Some("data"), None));
     assert!(conflicts(&engine).await.is_empty());
