@@ -18,6 +18,7 @@ use shoal_runtime::Runtime;
 use shoal_settings::Profile;
 use shoal_system::task::spawn_task;
 use shoal_volumes::{Anchor, HostVolumes, SharedStatus};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
@@ -48,13 +49,30 @@ impl Versioned for LimitResponse {
     const LIMIT: usize = 4096;
 }
 
-/// Has a member measure the default limit of open files in its containers. The caller sets the timeout.
-pub(super) async fn open_file_limit(gossip: &GossipHandle, node: NodeId) -> Result<u64, String> {
-    let request = wire::encode(&PeerRequest::OpenFileLimit).map_err(|error| error.to_string())?;
-    let mut reader = gossip.call(node, &request).await.map_err(|error| error.to_string())?;
+async fn call(
+    gossip: &GossipHandle,
+    node: NodeId,
+    request: &PeerRequest,
+) -> Result<CallReader, String> {
+    let request = wire::encode(request).map_err(|error| error.to_string())?;
+    gossip.call(node, &request).await.map_err(|error| error.to_string())
+}
+
+async fn read_frame<T: Versioned>(reader: &mut CallReader) -> Result<T, String> {
     let frame = reader.next().await.ok_or("it has closed the stream without a response")?;
     let frame = frame.map_err(|error| error.to_string())?;
-    wire::decode::<LimitResponse>(&frame).map_err(|error| error.to_string())?.0
+    wire::decode(&frame).map_err(|error| error.to_string())
+}
+
+async fn read_in_time<T: Versioned>(reader: &mut CallReader) -> Result<T, String> {
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, read_frame(reader)).await;
+    response.map_err(|_| format!("no response within {RESPONSE_TIMEOUT:?}"))?
+}
+
+/// Has a member measure the default limit of open files in its containers. The caller sets the timeout.
+pub(super) async fn open_file_limit(gossip: &GossipHandle, node: NodeId) -> Result<u64, String> {
+    let mut reader = call(gossip, node, &PeerRequest::OpenFileLimit).await?;
+    read_frame::<LimitResponse>(&mut reader).await?.0
 }
 
 /// Fetches a member's resource usage.
@@ -63,13 +81,8 @@ pub(super) async fn load(
     node: NodeId,
     hour: bool,
 ) -> Result<HostLoad, String> {
-    let request = wire::encode(&PeerRequest::Load { hour }).map_err(|error| error.to_string())?;
-    let mut reader = gossip.call(node, &request).await.map_err(|error| error.to_string())?;
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await;
-    let bytes = response.map_err(|_| format!("no response within {RESPONSE_TIMEOUT:?}"))?;
-    let bytes =
-        bytes.ok_or("it has closed the stream without a response")?.map_err(|e| e.to_string())?;
-    wire::decode(&bytes).map_err(|error| error.to_string())
+    let mut reader = call(gossip, node, &PeerRequest::Load { hour }).await?;
+    read_in_time(&mut reader).await
 }
 
 /// Fetches the state of a member's replicated volumes; `None` if it does not respond.
@@ -94,7 +107,7 @@ pub(super) async fn report(
     node: NodeId,
     profile: Profile,
 ) -> Option<HostReport> {
-    let mut reader = gossip.call(node, &wire::encode(&PeerRequest::Report).ok()?).await.ok()?;
+    let mut reader = call(gossip, node, &PeerRequest::Report).await.ok()?;
     let mut frames = Vec::new();
     while frames.len() <= previous::REPORT_FRAMES
         && let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()?
@@ -119,10 +132,9 @@ pub(super) async fn hour(
     node: NodeId,
     service: &str,
 ) -> Option<ServiceHour> {
-    let request = wire::encode(&PeerRequest::Hour { service: service.to_owned() }).ok()?;
-    let mut reader = gossip.call(node, &request).await.ok()?;
-    let bytes = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()??.ok()?;
-    wire::decode(&bytes).ok()
+    let request = PeerRequest::Hour { service: service.to_owned() };
+    let mut reader = call(gossip, node, &request).await.ok()?;
+    read_in_time(&mut reader).await.ok()
 }
 
 /// Opens the log of a task, or a request log, on another node.
@@ -182,23 +194,9 @@ pub(super) fn serve<
         Ok(PeerRequest::RequestLog { service, options }) => access_log.read(service, options),
         Ok(PeerRequest::Image(query)) => {
             let Some(images) = images.cloned() else { return };
-            spawn_task(async move {
-                if let Ok(stock) = wire::encode(&images.availability(&query, from).await) {
-                    // Fails only if the peer is gone.
-                    let _ = writer.send(&stock).await;
-                }
-            });
-            return;
+            return respond(writer, async move { images.availability(&query, from).await });
         }
-        Ok(PeerRequest::Load { hour }) => {
-            let load = load(hour);
-            spawn_task(async move {
-                if let Ok(load) = wire::encode(&load.await) {
-                    let _ = writer.send(&load).await;
-                }
-            });
-            return;
-        }
+        Ok(PeerRequest::Load { hour }) => return respond(writer, load(hour)),
         Ok(PeerRequest::Report) => {
             let report = report();
             spawn_task(async move {
@@ -211,15 +209,7 @@ pub(super) fn serve<
             });
             return;
         }
-        Ok(PeerRequest::Hour { service }) => {
-            let hour = hour.of(&service);
-            spawn_task(async move {
-                if let Ok(hour) = wire::encode(&hour) {
-                    let _ = writer.send(&hour).await;
-                }
-            });
-            return;
-        }
+        Ok(PeerRequest::Hour { service }) => return respond(writer, ready(hour.of(&service))),
         Ok(PeerRequest::Volumes) => {
             let volumes = volumes.all();
             spawn_task(async move {
@@ -236,12 +226,7 @@ pub(super) fn serve<
         }
         Ok(PeerRequest::OpenFileLimit) => {
             let Some(limit) = anchor.map(Anchor::measure_open_file_limit) else { return };
-            spawn_task(async move {
-                if let Ok(limit) = wire::encode(&LimitResponse(limit.await)) {
-                    let _ = writer.send(&limit).await;
-                }
-            });
-            return;
+            return respond(writer, async move { LimitResponse(limit.await) });
         }
         Ok(PeerRequest::Audit { lines, sync }) => {
             return store(&audit.journal, lines, sync, writer);
@@ -265,6 +250,18 @@ pub(super) fn serve<
                 return;
             }
         }
+    });
+}
+
+/// Sends a response of one frame, in a new task.
+fn respond<T: Versioned>(
+    mut writer: CallWriter,
+    response: impl Future<Output = T> + Send + 'static,
+) {
+    spawn_task(async move {
+        let Ok(frame) = wire::encode(&response.await) else { return };
+        // Fails only if the peer is gone.
+        let _ = writer.send(&frame).await;
     });
 }
 

@@ -18,7 +18,7 @@ pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(50);
 /// Each request needs a handshake.
 pub(super) const MAX_CONCURRENT: usize = 32;
 
-/// Returns `None` if the member does not respond in time, or runs a version without this route.
+/// Returns `None` if the member does not respond in time.
 pub(super) async fn get<T: DeserializeOwned>(api: &Api, node: NodeId, path: &str) -> Option<T> {
     get_within(api, node, path, TIMEOUT).await
 }
