@@ -2,6 +2,8 @@
 
 mod divergence;
 #[cfg(test)]
+mod released_tests;
+#[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;

@@ -46,7 +46,7 @@ impl EngineState {
 }
 
 pub(crate) struct FakeEngine {
-    directory: TempDir,
+    _directory: TempDir,
     state: Arc<Mutex<EngineState>>,
     pub(crate) local: LocalVolumes,
 }
@@ -69,11 +69,21 @@ impl FakeEngine {
         tokio::spawn(axum::serve(listener, router).into_future());
         let owner = Owner { cluster: ClusterId(1), node: NodeId(1) };
         let anchor = Anchor::new(DockerClient::new(socket), owner);
-        Self { directory, state, local: LocalVolumes::new(anchor, SharedStatus::default()) }
+        Self {
+            _directory: directory,
+            state,
+            local: LocalVolumes::new(anchor, SharedStatus::default()),
+        }
     }
 
     pub(crate) fn root(&self) -> PathBuf {
-        self.directory.path().join("volumes")
+        locked(&self.state).root.clone()
+    }
+
+    /// Replaces its volumes with those that are in another directory.
+    pub(crate) fn take_over(&self, root: &Path, volumes: BTreeMap<String, Labels>) {
+        let mut state = locked(&self.state);
+        (state.root, state.volumes) = (root.to_owned(), volumes);
     }
 
     pub(crate) fn dirs(&self, name: &str) -> Dirs {

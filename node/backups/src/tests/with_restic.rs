@@ -1,5 +1,7 @@
 //! These tests run the first restic on the PATH.
 
+mod released;
+
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;

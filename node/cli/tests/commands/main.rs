@@ -31,6 +31,7 @@ mod pools;
 mod profiles;
 mod project_ports;
 mod real_node;
+mod released;
 mod releases;
 mod restore;
 mod restore_stack;

@@ -58,14 +58,18 @@ impl Drop for RealNode {
 
 impl RealNode {
     pub(crate) fn new(name: &'static str, flags: &str) -> Self {
-        let gossip = free_address();
+        let mut node = Self::stopped(name, free_address());
+        node.start(flags);
+        node
+    }
+
+    /// A node that has not started yet, so its data directory can be prepared.
+    pub(crate) fn stopped(name: &'static str, gossip: SocketAddr) -> Self {
         // The node also listens for TCP on its gossip port, so the TLS API needs another.
         let free_port = || TcpListener::bind((gossip.ip(), 0)).unwrap().local_addr().unwrap();
         let tls = std::iter::repeat_with(free_port).find(|address| *address != gossip).unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let mut node = Self { name, dir, gossip, tls, process: None, client: OnceLock::new() };
-        node.start(flags);
-        node
+        Self { name, dir, gossip, tls, process: None, client: OnceLock::new() }
     }
 
     /// Starts another member, and waits until both see each other.

@@ -8,9 +8,10 @@
 //! target, a notification target and events. `tests/released-20-first` (commit cc5e69db) is of a standby's host, with two releases
 //! and a restic target. `tests/released-20` (commit 462f6af7) has a stack with a good and a failed release, an unfinished operation, a
 //! floating address and a backup. `tests/released-21` (commit b16f4395) is of one of three hosts, with a group whose members have a
-//! volume each. These fixtures are never regenerated.
+//! volume each. `tests/released-22` (0.7.0) also has volumes and backups, which its README describes. These fixtures are never
+//! regenerated.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::{NodeKey, Token};
 use membership::fact::SignedFact;
@@ -36,7 +37,7 @@ fn profile(name: &str) -> Profile {
         name: name.to_owned(),
         addr: "127.0.0.1:7946".parse().unwrap(),
         zone: String::new(),
-        labels: std::collections::BTreeMap::new(),
+        labels: BTreeMap::new(),
         capacity: Resources::default(),
         os: "linux".to_owned(),
         arch: "x86_64".to_owned(),
@@ -258,6 +259,78 @@ async fn data_directory_of_protocol_21_opens() {
     assert_eq!(Vec::from_iter(writers)[..2], [("shop_rows-1", "h2"), ("shop_rows-2", "h3")]);
     assert_eq!(volumes.len(), 3);
     assert_eq!(node.release_history("shop").releases[0].outcome, Some(ReleaseOutcome::Succeeded));
+}
+
+/// Shortly after the last write to `tests/released-22`.
+const WALL_22: Wall = Wall(1_799_580_500_000);
+
+#[tokio::test]
+async fn services_of_protocol_22_keep_their_templates_and_rollouts() {
+    let (node, _) = started_from("tests/released-22", WALL_22).await;
+    assert_eq!(node.services().len(), 14);
+    assert!(node.find_service("removed").is_none());
+    let service = |name: &str| node.find_service(name).unwrap();
+    let templates = include_str!("../../tests/released-22/templates.json");
+    for (name, template) in serde_json::from_str::<BTreeMap<String, String>>(templates).unwrap() {
+        let current = node.progress(service(&name).id).unwrap().template;
+        assert_eq!(current.to_string(), template, "the tasks of {name} would restart");
+    }
+    let states =
+        ["api", "worker", "shop_front"].map(|name| service(name).update_status.unwrap().state);
+    assert_eq!(states, ["updating", "paused", "rollback_completed"]);
+    assert_eq!((service("once").completed, service("api.canary").desired), (2, 1));
+    assert_eq!(service("nightly").spec["Labels"]["shoal.schedule.zone"], "Europe/Berlin");
+
+    let history = node.release_history("shop");
+    let [_, good, failed] = &history.releases[..] else { panic!("{:?}", history.releases) };
+    assert_eq!(good.outcome, Some(ReleaseOutcome::Succeeded));
+    assert_eq!(failed.outcome, Some(ReleaseOutcome::Failed));
+    assert_eq!(
+        failed.reason.as_str(),
+        "shop_front: a new task has failed: task: non-zero exit (1)"
+    );
+    assert_eq!(good.digest(), Some(history.digest), "the same specs have the same digest");
+    assert_eq!(node.release_specs("shop", good.id).unwrap().len(), 3);
+    assert_eq!(node.release_history("blog").releases[0].origin.as_str(), "h1:/srv/blog");
+}
+
+#[tokio::test]
+async fn data_directory_of_protocol_22_opens() {
+    let (node, token) = started_from("tests/released-22", WALL_22).await;
+    let volumes = node.replicated_volumes();
+    let writers = volumes.iter().map(|term| (term.volume.as_str(), term.writer.as_str()));
+    let writers = BTreeMap::from_iter(writers);
+    assert_eq!((writers.len(), writers["ledger"], writers["shop_rows"]), (6, "h2", "h2"));
+    assert!(volumes.iter().all(|term| term.in_sync.len() == 1));
+    assert_eq!(node.bundled_volumes("shop_rows"), ["shop_rows", "shop_uploads"]);
+    assert_eq!(node.bundled_volumes("blog_pages"), ["blog_dir-data", "blog_pages"]);
+    assert_eq!(node.volume_size("ledger"), Some(1 << 30));
+    assert_eq!(node.backup_targets().len(), 2);
+    let series = node.backup_series(WALL_22).into_iter().filter(|series| series.last.is_some());
+    let series = BTreeSet::from_iter(series.map(|series| series.series));
+    for name in ["cluster", "volume/ledger", "volume/shop_rows,shop_uploads"] {
+        assert!(series.contains(name), "{name} is not in {series:?}");
+    }
+
+    let vault = Vault::new(&token.secrets_key());
+    let secrets = node.assets(AssetKind::Secret);
+    for name in ["api-key", "shop_password"] {
+        let secret = secrets.iter().find(|secret| secret.name == name).unwrap();
+        assert_eq!(vault.decrypt(name, &secret.content).unwrap().as_slice(), b"hunter2");
+    }
+    let configs = node.assets(AssetKind::Config);
+    let site = configs.iter().find(|config| config.name == "site").unwrap();
+    assert_eq!(site.content.bytes(), b"listen 80");
+    let users = BTreeSet::from_iter(node.access().users.iter().map(|(_, user)| user.name.as_str()));
+    assert_eq!(users, ["ann", "ops"].into(), "the removed user stays removed");
+    let documents = node.documents("", |_| true);
+    let login =
+        &documents.iter().find(|info| info.document.name.contains("login")).unwrap().document;
+    assert_eq!(vault.open(&login.name, &login.content).unwrap().keys["password"], b"hunter2");
+
+    let lines = include_str!("../../tests/released-22/events.jsonl").lines();
+    let events = Vec::from_iter(lines.map(|line| serde_json::from_str::<Event>(line).unwrap()));
+    assert_eq!((events.len(), events[1].text.as_str()), (128, "h2 joined the cluster"));
 }
 
 #[tokio::test]

@@ -14,6 +14,8 @@
 //!   keeps that apart from the stream's rounds.
 
 mod file;
+#[cfg(test)]
+mod released_tests;
 mod schedule;
 #[cfg(test)]
 pub(crate) mod tests;

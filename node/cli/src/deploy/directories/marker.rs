@@ -142,3 +142,16 @@ pub(in crate::deploy) fn can_rename(one: &Path, other: &Path) -> io::Result<bool
         renamed => renamed.map(|()| true),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_marker_of_protocol_22_is_recognised() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("data");
+        fs::write(&path, include_bytes!("../../../../store/tests/released-22/marker")).unwrap();
+        assert!(is_marker(&path));
+    }
+}

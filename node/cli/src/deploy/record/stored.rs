@@ -67,6 +67,16 @@ mod tests {
     use crate::client::docker;
 
     #[test]
+    fn the_configs_of_a_stack_that_protocol_22_has_adopted_are_read_as_a_record() {
+        let json = include_str!("../../../../store/tests/released-22/stack-configs.json");
+        let configs: [Value; 2] = serde_json::from_str(json).unwrap();
+        let configs: [Asset; 2] = configs.map(|config| docker::parse(&config));
+        let record = super::super::parse("blog", &configs).unwrap();
+        assert_eq!(record.origins, ["h1:/srv/blog"]);
+        assert_eq!(record.directories["./data"].volume, "blog_dir-data");
+    }
+
+    #[test]
     fn the_labels_of_earlier_releases_are_read_as_a_record() {
         let configs = [
             ("shop_deployed-from", r#"["pc:/shop"]"#),
