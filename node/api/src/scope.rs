@@ -10,6 +10,7 @@ use shoal_model::io::answers::{AssetInfo, ServiceInfo, TaskInfo};
 use shoal_model::io::problem::{Problem, Subject};
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 use shoal_model::spec::schema::TaskTemplate;
+use shoal_model::stack_record::CONFIG_SUFFIX;
 
 use crate::caller::Caller;
 
@@ -99,7 +100,14 @@ impl Scope {
         };
         assets.retain(|asset| self.shows_shared(shared, &asset.name));
         for asset in assets.iter_mut().filter(|asset| !self.shows_private(&asset.name)) {
-            asset.content = RedactedBytes::default();
+            // A removal must see which volumes another stack keeps, even if its user may only view that stack.
+            let lists_volumes = asset
+                .name
+                .strip_suffix(CONFIG_SUFFIX)
+                .is_some_and(|rest| rest.ends_with("_volumes-"));
+            if kind == AssetKind::Secret || !lists_volumes {
+                asset.content = RedactedBytes::default();
+            }
             asset.spec = Arc::new(redacted(fields::ASSET, Value::clone(&asset.spec)).into());
         }
         assets

@@ -1,15 +1,16 @@
 //! The record of a stack: what its commands have to remember, and its services' specs cannot hold. A changed label of a service
 //! would rerun its jobs, a rollback would replace it, and some of the state outlasts the services.
 //!
-//! It is stored as JSON in the content of one config, which has the stack's label. It is therefore replicated, backed up, authorised
-//! and removed like the stack's other configs.
+//! Each part is stored as JSON in the content of a config, which has the stack's label. It is therefore replicated, backed up,
+//! authorised and removed like the stack's other configs. The parts cannot share a config: of two concurrent writes on different
+//! nodes only one remains, and both sides of a partition may hold the stack's lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// The end of the name of a record's config.
+/// The end of the name of each config that has a part.
 pub const CONFIG_SUFFIX: &str = "shoal-state";
 
 /// Each field is a part that commands change on its own.
@@ -19,9 +20,6 @@ pub struct StackRecord {
     /// The directories and repositories that the stack was deployed from, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub origins: Vec<String>,
-    /// The last commit that `shoal deploy --if-new` has rolled out, even if it has failed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_commit: Option<String>,
     /// `None` if a command without options reads the project as it was deployed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<ProjectFiles>,
@@ -163,7 +161,6 @@ mod tests {
     fn the_stored_form_does_not_change() {
         let stored = json!({
             "origins": ["pc:/shop"],
-            "last_commit": "abc",
             "files": {
                 "files": ["a.yaml"], "env_files": ["a.env"], "has_profiles": true, "variables": ["A"], "overridden": ["A"],
             },

@@ -143,6 +143,10 @@ async fn only_a_deployer_reads_environments_and_config_data() {
         assert!(deployer.get(path).await.text().contains(private), "{path}");
         assert!(!viewer.get(path).await.expect(200).text().contains(private), "{path}");
     }
+    for (name, data) in [("shop_volumes-shoal-state", "e30="), ("shop_origins-shoal-state", "")] {
+        deployer.post("/configs/create", &json!({"Name": name, "Data": "e30="})).await.expect(201);
+        assert_eq!(viewer.get(&format!("/configs/{name}")).await.json()["Spec"]["Data"], data);
+    }
 }
 
 #[tokio::test]

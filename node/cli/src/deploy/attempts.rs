@@ -1,6 +1,6 @@
 //! The label of a config that names what a scheduled command has last rolled out.
 //!
-//! `shoal service pull` keeps its image there, because a rollback replaces the service's spec, and a service need not have a stack.
+//! `shoal deploy --if-new` keeps its commit there and `shoal service pull` its image, because a rollback replaces the specs.
 
 use serde_json::json;
 use shoal_model::spec::files::AssetKind;

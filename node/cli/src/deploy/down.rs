@@ -60,14 +60,19 @@ pub(crate) struct RemovalFlags {
     _remove_orphans: bool,
 }
 
-/// The volumes in the records of all stacks, by stack.
-async fn read_ownerships(client: &Client) -> Result<BTreeMap<String, Ownership>, Failure> {
+/// The volumes in the records of all stacks, by stack. A damaged record does not matter if no volume is deleted or moved.
+async fn read_ownerships(
+    client: &Client,
+    fate: &Fate,
+) -> Result<BTreeMap<String, Ownership>, Failure> {
     let configs = client.assets(AssetKind::Config, None).await?;
     let stacks = configs.iter().filter_map(|config| config.fields().labels.remove(STACK_LABEL));
     let mut ownerships = BTreeMap::new();
     for stack in BTreeSet::from_iter(stacks) {
-        if let Some(ownership) = record::parse(&stack, &configs)?.volumes {
-            ownerships.insert(stack, ownership);
+        match record::parse_volumes(&stack, &configs) {
+            Ok(ownership) => ownerships.extend(ownership.map(|ownership| (stack, ownership))),
+            Err(_) if matches!(fate, Fate::Kept) => {}
+            Err(failure) => return Err(failure.with_state("Nothing was changed")),
         }
     }
     Ok(ownerships)
@@ -101,7 +106,7 @@ async fn make_plan(
     };
     let inventory = Inventory {
         volumes: FoundVolumes::read(client, stack, &names).await?,
-        recorded: read_ownerships(client).await?,
+        recorded: read_ownerships(client, &fate).await?,
         networks: client.networks(Some(&Filters::by_stack(stack))).await?,
         assets: list_assets(client, stack).await?,
         services,

@@ -338,16 +338,18 @@ async fn deploy_if_new(
         _ => return build_and_apply(client, project, flags).await,
     };
     let name = project.stack.name.clone();
-    if record::read(client, &name).await?.last_commit.as_ref() != Some(&commit) {
+    let config = format!("{name:.50}_last-commit");
+    let last = attempts::find_config(client, &config).await?;
+    if last.as_ref().and_then(attempts::read_label).as_ref() != Some(&commit) {
         let outcome = build_and_apply(client, project, flags).await;
+        let stored = attempts::store_label(client, &config, Some(&name), last.as_ref(), &commit);
         // Any other failure may be temporary, so the next run tries again.
         if matches!(outcome, Ok(Attempt::Done) | Err(Failure { code: Code::NotConverged, .. }))
-            && let Err(failure) =
-                crate::interrupt::shield(record::store_commit(client, &name, &commit)).await
+            && let Err(error) = crate::interrupt::shield(stored).await
         {
             let result = outcome
                 .map_or_else(|failure| failure.message, |_| "The deploy has succeeded".to_owned());
-            return Err(failure.after_change(format!(
+            return Err(Failure::from(error).after_change(format!(
                 "{result}\nCommit {commit:.12} was not recorded, so the next run deploys it again"
             )));
         }

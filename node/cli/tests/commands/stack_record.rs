@@ -10,7 +10,8 @@ use crate::deploy::expect;
 use crate::harness::{Cluster, GAMMA};
 use crate::run::Server;
 
-const RECORD: &str = "shop_shoal-state";
+const ORIGINS: &str = "shop_origins-shoal-state";
+const VOLUMES: &str = "shop_volumes-shoal-state";
 
 fn project() -> Value {
     json!({"name": "shop", "services": {"web": {"image": "web:1"}}})
@@ -23,9 +24,9 @@ fn list_configs(server: &Server) -> Vec<String> {
     names
 }
 
-fn read_record(server: &Server) -> Value {
+fn read_origins(server: &Server) -> Value {
     let configs = server.cluster().core().assets(AssetKind::Config);
-    let record = configs.iter().find(|config| config.name == RECORD).unwrap();
+    let record = configs.iter().find(|config| config.name == ORIGINS).unwrap();
     serde_json::from_slice(record.content.bytes()).unwrap()
 }
 
@@ -51,7 +52,7 @@ async fn store_label(server: &Server, name: &str, value: &Value) {
 async fn store_record(server: &Server, record: &Value) {
     let (file, label) = (server.dir().join("record"), format!("{STACK_LABEL}=shop"));
     std::fs::write(&file, record.to_string()).unwrap();
-    server.ok(&["config", "create", "--label", &label, RECORD, file.to_str().unwrap()]).await;
+    server.ok(&["config", "create", "--label", &label, VOLUMES, file.to_str().unwrap()]).await;
 }
 
 fn returning() -> Value {
@@ -62,13 +63,13 @@ fn returning() -> Value {
 #[tokio::test]
 async fn a_changed_part_moves_from_its_label_into_the_record_and_the_others_stay() {
     let server = Server::start().await;
-    store_record(&server, &json!({"later": 1})).await;
+    store_record(&server, &json!({"volumes": {"own": [], "external": []}})).await;
     store_label(&server, "shop_deployed-from", &json!(["pc:/old"])).await;
     store_label(&server, "shop_last-commit", &json!(1234)).await;
     expect(&server, "deploy -yd", &project(), 0, "1 to create").await;
-    assert_eq!(list_configs(&server), ["shop_last-commit", RECORD]);
-    let record = read_record(&server);
-    assert!(record["later"] == 1 && record["origins"][0].is_string(), "{record}");
+    assert_eq!(list_configs(&server), ["shop_last-commit", ORIGINS, VOLUMES]);
+    let record = read_origins(&server);
+    assert!(record["origins"][0].is_string() && record["volumes"].is_null(), "{record}");
 
     expect(&server, "down -p shop -y", &project(), 0, "removed stack shop").await;
     assert!(list_configs(&server).is_empty());
@@ -85,8 +86,9 @@ async fn a_cluster_with_a_previous_member_gets_the_labels() {
 async fn an_interrupted_return_stops_a_deploy_in_either_form() {
     let server = Server::start().await;
     store_record(&server, &json!({"volumes": returning()})).await;
-    expect(&server, "deploy -yd", &project(), 1, "`shoal config rm shop_shoal-state`").await;
-    server.ok(&["config", "rm", RECORD]).await;
+    expect(&server, "deploy -yd", &project(), 1, "`shoal config rm shop_volumes-shoal-state`")
+        .await;
+    server.ok(&["config", "rm", VOLUMES]).await;
     store_label(&server, "shop_kept-volumes", &returning()).await;
     expect(&server, "deploy -yd", &project(), 1, "`shoal config rm shop_kept-volumes`").await;
 }
@@ -105,4 +107,15 @@ async fn the_previous_client_is_refused_where_it_would_overlook_data() {
         assert_eq!(response.contains("upgrade the client"), is_refused, "{response}");
     }
     expect(&server, "deploy -yd", &project(), 0, "1 to create").await;
+}
+
+#[tokio::test]
+async fn a_damaged_record_stops_the_removal_of_another_stack_only_if_that_deletes_volumes() {
+    let server = Server::start().await;
+    let blog = json!({"name": "blog", "services": {"web": {"image": "web:1"}}});
+    expect(&server, "deploy -yd", &blog, 0, "1 to create").await;
+    store_record(&server, &json!({"volumes": 1})).await;
+    let remedy = "`shoal config rm shop_volumes-shoal-state`";
+    expect(&server, "down -p blog -yv", &blog, 1, remedy).await;
+    expect(&server, "down -p blog -y", &blog, 0, "removed stack blog").await;
 }

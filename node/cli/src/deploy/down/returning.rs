@@ -14,7 +14,7 @@ pub(super) async fn refuse(client: &Client, stack: &str, returning: &Returning) 
     };
     let Returning { host, directory, .. } = returning;
     Failure::failed(crate::escape::line(&format!(
-        "stack {stack} is returning to Compose: complete that with `shoal down --to-compose` in {directory} on {host}. If that host is lost for good, run `shoal config rm {config}`, and name the project's files and profiles in the next deploy. Nothing was changed"
+        "stack {stack} is returning to Compose: complete that with `shoal down --to-compose` in {directory} on {host}. If that host is lost for good, run `shoal config rm {config}`. Nothing was changed"
     )))
 }
 
