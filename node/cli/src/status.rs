@@ -101,10 +101,7 @@ fn summary(status: &Status) -> [(&'static str, String); 5] {
     let Status { node, members, services, .. } = status;
     let count = |is_restricted: bool| {
         let all = members.iter().filter(|member| member.pool.is_some() == is_restricted);
-        let alive = all
-            .clone()
-            .filter(|member| matches!(member.state.as_str(), "alive" | "draining"))
-            .count();
+        let alive = all.clone().filter(|member| hosts::is_up(member)).count();
         format!("{alive} of {}", all.count())
     };
     let has_pools = members.iter().any(|member| member.pool.is_some());

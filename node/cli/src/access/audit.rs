@@ -1,7 +1,7 @@
 //! `shoal audit`: prints the merged audit logs of all members.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::Args;
 use membership::time::Millis;
@@ -40,16 +40,11 @@ pub(crate) struct AuditFlags {
     format: Format,
 }
 
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
 pub(crate) async fn run(client: &Client, flags: &AuditFlags) -> Outcome {
-    let mut since = now_ms().saturating_sub(flags.since.0);
+    let mut since = shoal_system::clock::wall_now().0.saturating_sub(flags.since.0);
     let (mut printed, mut reported, mut is_first) = (BTreeSet::new(), BTreeSet::new(), true);
     loop {
-        let started = now_ms();
+        let started = shoal_system::clock::wall_now().0;
         let (mut entries, unresponsive) = fetch(client, flags, since).await?;
         for member in unresponsive.difference(&reported) {
             note(format!(

@@ -51,11 +51,7 @@ pub(super) fn change(container: &mut Value, kind: AssetKind, add: &[Value], remo
     list.retain(|old| !remove.iter().any(|name| old[kind.name] == json!(name)));
     list.extend(add.iter().cloned());
     // Omit an empty list, as the docker CLI does.
-    if !list.is_empty() {
-        container[kind.list] = Value::Array(list);
-    } else if let Some(map) = container.as_object_mut() {
-        map.shift_remove(kind.list);
-    }
+    super::spec::set_list(container, kind.list, list);
 }
 
 #[cfg(test)]

@@ -52,11 +52,7 @@ pub(super) fn change(template: &mut Value, add: &[Value], remove: &[String]) {
         list.push(new.clone());
     }
     list.sort_by_key(|network| text(&network["Target"]).to_owned());
-    if !list.is_empty() {
-        template["Networks"] = Value::Array(list);
-    } else if let Some(map) = template.as_object_mut() {
-        map.shift_remove("Networks");
-    }
+    super::spec::set_list(template, "Networks", list);
 }
 
 #[cfg(test)]

@@ -163,11 +163,8 @@ fn path(scope: &str, flags: &LogFlags) -> Result<String, Failure> {
 fn since_time(text: &str) -> Result<String, Failure> {
     match values::duration(text) {
         Ok(ago) if text != "0" => {
-            let now = std::time::SystemTime::now()
-                .duration_since(std::time::UNIX_EPOCH)
-                .unwrap_or_default();
-            let then =
-                now.as_secs().saturating_sub(u64::try_from(ago / 1_000_000_000).unwrap_or(0));
+            let now = shoal_system::clock::wall_now().0 / 1_000;
+            let then = now.saturating_sub(u64::try_from(ago / 1_000_000_000).unwrap_or(0));
             Ok(then.to_string())
         }
         _ if text.starts_with(|c: char| c.is_ascii_digit()) => Ok(text.to_owned()),

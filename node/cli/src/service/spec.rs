@@ -335,10 +335,8 @@ fn ratio(value: f64) -> Value {
 }
 
 fn process(container: &mut Value, flags: &ProcessFlags) -> Result<(), Failure> {
-    let entrypoint = match &flags.entrypoint {
-        Some(line) => Some(values::split_words(line).map_err(Failure::usage)?),
-        None => None,
-    };
+    let entrypoint = flags.entrypoint.as_deref().map(values::split_words).transpose();
+    let entrypoint = entrypoint.map_err(Failure::usage)?;
     let Some(map) = container.as_object_mut() else {
         return Err(Failure::failed("the service has no container spec to change"));
     };
