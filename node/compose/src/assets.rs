@@ -110,9 +110,7 @@ impl Translator<'_> {
     ) {
         let relative = path.strip_prefix(self.environment.project_directory()).unwrap_or(path);
         // FNV-1a of the path tells files with the same name apart.
-        let hash = relative
-            .bytes()
-            .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+        let hash = crate::directories::hash(relative);
         let file_name = relative.rsplit('/').next().unwrap_or_default();
         let stem = format!("{}_{file_name}", self.stack.name)
             .replace(|letter: char| !letter.is_ascii_alphanumeric() && !"._".contains(letter), "-");

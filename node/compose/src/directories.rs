@@ -64,8 +64,8 @@ pub(crate) fn name_part(path: &str) -> String {
     }
 }
 
-/// FNV-1a. It is part of the names of volumes, so it must never change.
-fn hash(text: &str) -> u32 {
+/// FNV-1a. It is part of the names of volumes and secrets, so it must never change.
+pub(crate) fn hash(text: &str) -> u32 {
     text.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
 }
 

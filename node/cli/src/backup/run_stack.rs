@@ -27,10 +27,7 @@ pub(super) async fn check(client: &Client, stack: &str) -> Outcome {
         )));
     }
     wait_for_writers(client, stack).await?;
-    let volumes: Vec<UncoveredVolume> = match client.get_as("/shoal/v1/uncovered-volumes").await {
-        Err(error) if error.is_not_found() => Vec::new(),
-        response => response?,
-    };
+    let volumes: Vec<UncoveredVolume> = client.get_as("/shoal/v1/uncovered-volumes").await?;
     for UncoveredVolume { name, services: users, reason } in volumes {
         if services.iter().any(|service| users.iter().any(|user| user == service.name())) {
             note(format!("{name} is not backed up: {reason}"));

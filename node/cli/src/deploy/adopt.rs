@@ -23,7 +23,7 @@ use super::original_states::OriginalStates;
 use super::plan::{Cluster, Plan, Purpose};
 use super::release::{Release, describe_failure};
 use super::successors::find_obstacle;
-use super::{Project, refuse};
+use super::{Project, refuse_any};
 use crate::client::{Client, ClientError, Filters, Refusal, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
@@ -121,13 +121,11 @@ fn check_placement<'a>(
     let obstacles = Vec::from_iter(changed.filter_map(|(service, change)| {
         find_obstacle(service, change).map(|obstacle| format!("{}: {obstacle}", service.name))
     }));
-    if obstacles.is_empty() {
-        return Ok(());
-    }
+
     let summary = format!(
         "these services could not start. Those with data must suit {host}. For devices and privileges, set `allow_privileged = true` in shoal's configuration there, and restart shoal"
     );
-    Err(refuse(&summary, &obstacles))
+    refuse_any(&summary, &obstacles)
 }
 
 /// The first stage: stops the containers and starts the stack on their host, or returns to the containers.

@@ -13,7 +13,7 @@ use shoal_wire::containers::InspectedContainer;
 use super::environment::list_volumes;
 use super::images::look_up_each;
 use super::plan::Plan;
-use super::{refuse, refuse_all, registry};
+use super::{refuse_all, refuse_any, registry};
 use crate::client::docker;
 use crate::client::{Client, Filters, decode, url_encode};
 use crate::escape;
@@ -41,22 +41,15 @@ pub(super) async fn check_images(
     let changed = plan.changed().map(|(service, _)| service);
     let (undecided, errors) =
         find_undecided(client, &plan.stack.name, changed, with_registry_auth).await;
-    let checked = if errors.is_empty() {
-        Ok(())
-    } else {
-        Err(refuse("some images cannot be checked", &errors))
-    };
+    let checked = refuse_any("some images cannot be checked", &errors);
     refuse_all([refuse_undecided(&undecided), checked])
 }
 
 fn refuse_undecided(volumes: &[(String, String)]) -> Outcome {
-    if volumes.is_empty() {
-        return Ok(());
-    }
-    Err(refuse(
+    refuse_any(
         "these images keep data in anonymous volumes, which every restart would delete. Mount a named volume at each path or, if the data is temporary, add the top-level setting `x-shoal: {anonymous_volumes: {SERVICE: discard}}`",
         &Vec::from_iter(volumes.iter().map(|(key, path)| format!("{key}: {path}"))),
-    ))
+    )
 }
 
 /// Returns the service and the path of each volume that the file does not decide on, and the errors of the images that cannot be checked.

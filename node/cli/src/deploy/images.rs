@@ -18,7 +18,7 @@ use super::builder::Builder;
 use super::builds::{Build, Builds, id_of};
 use super::local_engine::LocalEngine;
 use super::plan::Cluster;
-use super::{Project, ProjectFlags, refuse, registry, upload};
+use super::{Project, ProjectFlags, refuse_any, registry, upload};
 use crate::client::docker::{Distribution, Image, parse};
 use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::{Failure, Outcome};
@@ -302,11 +302,9 @@ async fn resolve_all(
             found.as_ref().err().map(|reason| format!("cannot resolve the image {tag}: {reason}"))
         }));
     }
-    if errors.is_empty() {
-        return Ok(());
-    }
+
     let advice = choose_advice(&errors.concat());
-    Err(refuse(&format!("some images were not found. {advice}"), &errors))
+    refuse_any(&format!("some images were not found. {advice}"), &errors)
 }
 
 /// The engine passes on the registry's error code or its HTTP status.

@@ -7,7 +7,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 use shoal_wire::v1::Member;
 
 use super::plan::Plan;
-use super::refuse;
+use super::refuse_any;
 use crate::client::Client;
 use crate::exit::Outcome;
 use crate::output::note;
@@ -60,13 +60,10 @@ pub(super) async fn check(client: &Client, plan: &Plan) -> Outcome {
             }
         }
     }
-    if reasons.is_empty() {
-        return Ok(());
-    }
-    Err(refuse(
+    refuse_any(
         &format!(
             "shoal's ingress holds these ports on every host. Let it route your domain as shown below, or publish another port. To keep your own proxy instead, {SWITCH_OFF}"
         ),
         &reasons,
-    ))
+    )
 }

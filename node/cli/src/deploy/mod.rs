@@ -491,6 +491,11 @@ fn refuse(summary: &str, reasons: &[String]) -> Failure {
     Failure::failed(format!("{summary}. Nothing was changed.\n- {}", lines.join("\n- ")))
 }
 
+/// Fails if there is any reason.
+fn refuse_any(summary: &str, reasons: &[String]) -> Outcome {
+    if reasons.is_empty() { Ok(()) } else { Err(refuse(summary, reasons)) }
+}
+
 /// Fails with the messages of all checks that have failed, and the code of the first.
 fn refuse_all(checks: impl IntoIterator<Item = Outcome>) -> Outcome {
     let join = |all: Failure, next: Failure| Failure::new(all.code, format!("{all}\n{next}"));

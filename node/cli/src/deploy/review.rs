@@ -10,7 +10,7 @@ use super::plan::Plan;
 use super::volumes::Survey;
 use super::{
     DeployFlags, DiffFlags, Project, ProjectFlags, Target, anonymous, bundles, comparison, domains,
-    ingress_ports, refuse, refuse_all, report, routes, successors,
+    ingress_ports, refuse, refuse_all, refuse_any, report, routes, successors,
 };
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
@@ -160,21 +160,15 @@ async fn check_data(
 
 fn check_host_paths(plan: &Plan) -> Outcome {
     let paths = &plan.changes.refused_paths;
-    if paths.is_empty() {
-        return Ok(());
-    }
-    Err(refuse("after a failover, services would not find their data", paths))
+    refuse_any("after a failover, services would not find their data", paths)
 }
 
 fn check_deletions(plan: &Plan) -> Outcome {
     let deleted = plan.data_deleted();
-    if deleted.is_empty() {
-        return Ok(());
-    }
-    Err(refuse(
+    refuse_any(
         "restarts would delete these anonymous volumes. If their data is temporary, set `x-shoal: {anonymous_volumes: {SERVICE: discard}}`. Otherwise save it with `docker cp` or a dump, mount a named volume there, and restore it",
         &deleted,
-    ))
+    )
 }
 
 pub(super) fn check_losses(losses: &[String], may_leave_data: bool) -> Outcome {

@@ -4,7 +4,7 @@ use shoal_model::spec::routes;
 use shoal_model::spec::schema::SubmittedSpec;
 
 use super::plan::Plan;
-use super::refuse;
+use super::refuse_any;
 use crate::exit::Outcome;
 
 /// The rule, the priority and the entry points of each route.
@@ -29,11 +29,8 @@ pub(super) fn check(plan: &Plan, others: &[SubmittedSpec]) -> Outcome {
                 }));
         }
     }
-    if reasons.is_empty() {
-        return Ok(());
-    }
-    Err(refuse(
+    refuse_any(
         "a route could take all requests from another stack. Change its rule or, if that is intended, give it a higher `priority` label",
         &reasons,
-    ))
+    )
 }

@@ -8,7 +8,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 use shoal_wire::v1::ServiceChange;
 
 use super::plan::Plan;
-use super::refuse;
+use super::refuse_any;
 use super::steps::steps_of;
 use crate::client::{Client, ClientError};
 use crate::exit::Outcome;
@@ -35,13 +35,10 @@ pub(super) async fn check(client: &Client, plan: &Plan) -> Outcome {
             }
         }
     }
-    if reasons.is_empty() {
-        return Ok(());
-    }
-    Err(refuse(
+    refuse_any(
         "a service would be removed for one that needs its port or its data, and cannot start. Correct the placement, or remove the old service with `shoal service rm`",
         &reasons,
-    ))
+    )
 }
 
 /// Why no replica of the service's new version is placed. `None` if one is, or if it has none.

@@ -12,7 +12,7 @@ use shoal_wire::v1::{self, HostVolumeUsage, LocalVolume};
 
 use super::old_project::OldProject;
 use super::plan::Plan;
-use super::refuse;
+use super::refuse_any;
 use crate::client::{Client, docker};
 use crate::exit::{Failure, Outcome};
 
@@ -217,10 +217,7 @@ impl Survey {
                 }));
             }
         }
-        if reasons.is_empty() {
-            return Ok(());
-        }
-        Err(refuse("data would get a second writer", &reasons))
+        refuse_any("data would get a second writer", &reasons)
     }
 
     /// Refuses an adoption if a task could start on other data than that of the containers.
@@ -232,15 +229,12 @@ impl Survey {
                 stack.services.iter().any(|service| is_replicated(&service.fields(), &name));
             self.describe_rival(&name, host, is_replicated)
         }));
-        if reasons.is_empty() {
-            return Ok(());
-        }
-        Err(refuse(
+        refuse_any(
             &format!(
                 "the cluster has other data under the names of the project's volumes, for example from an earlier deploy. If the containers on {host} have the data that you want, leave them running and do as follows. If not, remove them and deploy without --adopt"
             ),
             &reasons,
-        ))
+        )
     }
 
     fn describe_rival(&self, name: &str, host: &str, is_replicated: bool) -> Option<String> {

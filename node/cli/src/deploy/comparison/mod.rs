@@ -17,7 +17,7 @@ use super::images::{self, familiar_image};
 use super::old_project::{OldProject, belongs_to};
 use super::paths::RealPath;
 use super::sources::WORKING_DIRECTORY_LABEL;
-use super::{Project, refuse, refuse_all};
+use super::{Project, refuse_all, refuse_any};
 use crate::client::Client;
 use crate::escape;
 use crate::exit::{Failure, Outcome};
@@ -71,9 +71,7 @@ pub(super) async fn check(
             print_wrapped("warning: ", &escape::line(&difference))?;
         }
     }
-    refuse_all([(FAILING, failures), (DIFFERENT, differences)].map(|(summary, reasons)| {
-        if reasons.is_empty() { Ok(()) } else { Err(refuse(summary, &reasons)) }
-    }))
+    refuse_all([refuse_any(FAILING, &failures), refuse_any(DIFFERENT, &differences)])
 }
 
 async fn inspect_raw(client: &Client, container: &InspectedContainer) -> Result<Value, Failure> {
