@@ -14,7 +14,11 @@ function endSession(message) {
   location.reload();
 }
 
+/** A request that is refused while the user signs out is no news. */
+let isSigningOut = false;
+
 export async function signOut() {
+  isSigningOut = true;
   const unconfirmed = "This browser has forgotten the session, but the node did not confirm its end. It expires within 24 hours.";
   endSession(await json("session", { method: "DELETE" }).then(() => "You have signed out.", () => unconfirmed));
 }
@@ -39,7 +43,7 @@ const readLink = () => new URLSearchParams(location.hash.slice(1)).get("login");
 /** Returns whether the page may request data. If not, it shows the login form. */
 export async function requireSession() {
   if (!usesSession) return true;
-  addEventListener("sessionend", () => endSession("Your session has ended: it expired or was revoked, or the node restarted."));
+  addEventListener("sessionend", () => isSigningOut || endSession("Your session has ended: it expired or was revoked, or the node restarted."));
   addEventListener("storage", () => location.reload());
   addEventListener("hashchange", () => readLink() && location.reload());
   let message = sessionStorage.getItem("message");
