@@ -115,7 +115,7 @@ unpack_host_software() (
         mv "$work/buildx/root/usr/libexec/docker/cli-plugins" "$cache/buildx"
     fi
     # The programs of docs/examples/patroni and sentinel, for an image. Installing them would start servers, and hide a newer etcd.
-    if [ ! -d "$cache/databases-13" ]; then
+    if [ "$1" = all ] && [ ! -d "$cache/databases-13" ]; then
         unpack_system "$work/databases" trixie "$(dpkg --print-architecture)" \
             postgresql-17 patroni python3-etcd etcd-server etcd-client redis-tools &&
             finish_database_root "$work/databases/root" && mv "$work/databases/root" "$cache/databases-13"
@@ -123,8 +123,9 @@ unpack_host_software() (
     [ -d "$cache/engine" ]
 )
 
+# install_missing all|gate: the gate does without the largest packages.
 install_missing() {
-    unpack_host_software
+    unpack_host_software "$1"
     packages=
     need() { command -v "$1" >/dev/null 2>&1 || packages="$packages $2"; }
     need dockerd docker.io
@@ -149,13 +150,15 @@ install_missing() {
     need jq jq
     need git git
     need openssl openssl
-    need promtool prometheus
     need pebble pebble
-    # The HTTP ingress is compared with nginx, and a browser logs in to Django through it.
-    need nginx nginx-light
-    [ -x /usr/bin/django-admin ] || packages="$packages python3-django"
-    # Also installs the browser.
-    need chromedriver chromium-driver
+    if [ "$1" = all ]; then
+        need promtool prometheus
+        # The HTTP ingress is compared with nginx, and a browser logs in to Django through it.
+        need nginx nginx-light
+        [ -x /usr/bin/django-admin ] || packages="$packages python3-django"
+        # Also installs the browser.
+        need chromedriver chromium-driver
+    fi
     # Skews the clock of a process. The package has only a library.
     ls /usr/lib/*/faketime/libfaketime.so.1 >/dev/null 2>&1 || packages="$packages libfaketime"
     # The simulator's allocator, see tests/run.
