@@ -52,6 +52,7 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
         plan::check_repeat(&progress, &saved, flags.hold)?;
         note("the cluster state has already been restored: continuing with the volumes");
     } else {
+        plan::check_state_age(backup, until, flags.hold)?;
         let (plan, notes) = plan::plan_holds(&listing, &saved, until, flags.hold);
         notes.iter().for_each(note);
         restore_state(client, backup, &state, &plan).await?;

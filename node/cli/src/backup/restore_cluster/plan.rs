@@ -44,6 +44,18 @@ pub(super) fn choose_state<'a>(
     Ok((until, backup))
 }
 
+/// A much later state may have services that did not exist at the requested time, or versions that do not suit its data.
+pub(super) fn check_state_age(state: &Manifest, until: Wall, hold: bool) -> Outcome {
+    if hold || !state.is_much_later_than(until) {
+        return Ok(());
+    }
+    Err(Failure::failed(format!(
+        "the data is of {}, but the earliest cluster state is of {}. Add --hold, and check the services before you resume them. Nothing was changed",
+        rfc3339::with_seconds(until),
+        rfc3339::with_seconds(state.taken)
+    )))
+}
+
 pub(super) fn plan_imports<'a>(
     listing: &'a Listing,
     progress: &RestoreProgress,
@@ -210,6 +222,15 @@ mod tests {
             RestoreProgress { until: Some(Wall(10 * DAY)), ..RestoreProgress::default() };
         let failure = choose_state(&listing, &progress, Some(Wall(9 * DAY))).unwrap_err();
         assert!(failure.message.starts_with("this node is being restored to"), "{failure}");
+    }
+
+    #[test]
+    fn a_state_from_long_after_the_data_starts_no_service() {
+        let state = backup(10, false);
+        assert!(check_state_age(&state, Wall(10 * DAY - 60_000), false).is_ok());
+        assert!(check_state_age(&state, Wall(9 * DAY), true).is_ok());
+        let failure = check_state_age(&state, Wall(9 * DAY), false).unwrap_err();
+        assert!(failure.message.contains("Add --hold"), "{failure}");
     }
 
     #[test]
