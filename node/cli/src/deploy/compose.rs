@@ -520,9 +520,20 @@ fn run(command: &mut Command) -> Result<(String, String), Failure> {
     if !output.status.success() {
         let reason =
             compose_limits::describe_exceeded(&output, started.elapsed()).unwrap_or(errors);
-        return Err(Failure::failed(format!("Compose cannot load the project: {}", reason.trim())));
+        let reason = explain_encoding(reason.trim());
+        return Err(Failure::failed(format!("Compose cannot load the project: {reason}")));
     }
     Ok((out, errors))
+}
+
+/// Compose reads no environment file in UTF-16, and then quotes its first line, which may have a password.
+fn explain_encoding(error: &str) -> String {
+    match error.split_once(": unexpected character") {
+        Some((place, rest)) if rest.contains(r"\x00") => {
+            format!("{place} is not UTF-8. Save it as UTF-8")
+        }
+        _ => error.to_owned(),
+    }
 }
 
 /// The resolved project as text, unless Compose cannot load it.
@@ -561,6 +572,13 @@ mod tests {
             command
         };
         assert_eq!(resolve_model(compose).ok().unwrap().1, ["USED"]);
+    }
+
+    #[test]
+    fn an_env_file_in_utf_16_is_named_without_its_content() {
+        let error = r#"failed to read .env: line 1: unexpected character "?" in variable name "\xff\xfeA\x00=\x00b""#;
+        let expected = "failed to read .env: line 1 is not UTF-8. Save it as UTF-8";
+        assert_eq!(explain_encoding(error), expected);
     }
 
     #[test]
