@@ -49,7 +49,10 @@ fn assert_open([client, server]: &mut [TcpStream; 2]) {
 
 #[track_caller]
 fn assert_reset(mut end: TcpStream) {
-    assert_eq!(end.read(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::ConnectionReset));
+    assert_eq!(
+        end.read_exact(&mut [0]).map_err(|error| error.kind()),
+        Err(ErrorKind::ConnectionReset)
+    );
 }
 
 #[test]
