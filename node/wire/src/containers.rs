@@ -17,6 +17,8 @@ pub const ANCHOR_LABEL: &str = "shoal.anchor";
 pub const PLACEHOLDER_LABEL: &str = "shoal.anchor.placeholder";
 /// A node appends this to the name of a container of Compose for as long as a placeholder needs that name.
 pub const RENAMED_SUFFIX: &str = "-before-shoal";
+/// A node connects a container of Compose to this network, which does not exist, so that its start fails with "network NAME not found".
+pub const BLOCKING_NETWORK: &str = "shoal-runs-this-service--use-shoal-deploy";
 /// While a volume with a stack's name and this suffix exists, the host keeps that stack's placeholders.
 pub const RETURNING_SUFFIX: &str = ".returning-to-compose";
 

@@ -21,10 +21,10 @@ use hyper::Method;
 use serde_json::{Value, json};
 use shoal_engine::http::filters;
 use shoal_model::io::runtime::label;
-use shoal_wire::containers::{ListedContainer, PLACEHOLDER_LABEL};
+use shoal_wire::containers::{BLOCKING_NETWORK, ListedContainer, PLACEHOLDER_LABEL};
 use tracing::warn;
 
-use self::plan::{BLOCKING_NETWORK, GuardStep, Placeholder, Purpose};
+use self::plan::{GuardStep, Placeholder, Purpose};
 pub(crate) use self::plan::{GuardedService, YieldedNames, guarded_services};
 use crate::{ANCHOR_LABEL, Anchor};
 

@@ -14,13 +14,11 @@ use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::{Mount, STACK_LABEL, SubmittedSpec};
 use shoal_model::spec::volumes::check_name;
 use shoal_wire::containers::{
-    ListedContainer, PLACEHOLDER_LABEL, RENAMED_SUFFIX, RETURNING_SUFFIX,
+    BLOCKING_NETWORK, ListedContainer, PLACEHOLDER_LABEL, RENAMED_SUFFIX, RETURNING_SUFFIX,
 };
 
 use crate::{ANCHOR_LABEL, WriterKind, writer_kind};
 
-/// No such network exists. The engine's error for a blocked container is "network NAME not found".
-pub(super) const BLOCKING_NETWORK: &str = "shoal-runs-this-service--use-shoal-deploy";
 const NOTICE_SUFFIX: &str = "-is-run-by-shoal--use-shoal-deploy";
 /// Compose starts nothing if one name is taken. The further ones matter only if it is run repeatedly while shoal is stopped.
 const MAX_RESERVED_REPLICAS: u64 = 3;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use shoal_model::spec::files::AssetKind;
+use shoal_wire::containers::BLOCKING_NETWORK;
 
 use crate::json::{items, text};
 
@@ -133,7 +134,9 @@ impl Pair<'_> {
         all.push(("devices", devices(&host["Devices"]), devices(&self.service["devices"])));
         if let Some(wanted) = self.service["networks"].as_object() {
             let attached = self.container["NetworkSettings"]["Networks"].as_object();
-            let old = join(attached.into_iter().flat_map(|all| all.keys().cloned()));
+            let attached = attached.into_iter().flat_map(|all| all.keys().cloned());
+            // The node has blocked the containers that an interrupted adoption stopped.
+            let old = join(attached.filter(|name| name != BLOCKING_NETWORK));
             let names = wanted.keys().map(|key| text(&self.project["networks"][key]["name"]));
             all.push(("networks", old, join(names.map(str::to_owned))));
         }
@@ -323,6 +326,7 @@ mod tests {
                 "NetworkMode": "shop_default", "CapAdd": ["CAP_NET_ADMIN"],
                 "PortBindings": {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "8080"}]},
             },
+            "NetworkSettings": {"Networks": {"shop_default": {}, BLOCKING_NETWORK: {}}},
             "Mounts": [
                 {"Type": "bind", "Source": "/shop/prod.conf", "Destination": "/app.conf", "RW": false},
                 {"Type": "bind", "Source": "/shop/key", "Destination": "/run/secrets/key", "RW": false},
@@ -331,6 +335,7 @@ mod tests {
         });
         let mut service = json!({
             "environment": {"KEY": "hunter2", "MODE": "live", "PASSED": null}, "cap_add": ["net_admin"],
+            "networks": {"default": null},
             "labels": {"auth": "hunter2", "shoal.probe.ready": "tcp://:80"}, "secrets": [{"source": "key"}],
             "ports": [{"host_ip": "127.0.0.1", "published": "8080", "target": 80, "protocol": "tcp"}],
             "volumes": [{"type": "bind", "source": "/shop/prod.conf", "target": "/app.conf", "read_only": true}],
@@ -338,7 +343,7 @@ mod tests {
         for (key, value) in changes.as_object().unwrap() {
             service[key] = value.clone();
         }
-        let project = json!({"secrets": {"key": {"file": "/shop/key"}}});
+        let project = json!({"secrets": {"key": {"file": "/shop/key"}}, "networks": {"default": {"name": "shop_default"}}});
         Pair { project: &project, service: &service, container: &container, image: &image }
             .compare(|old, new| old == new)
     }
